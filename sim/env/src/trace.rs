@@ -1,6 +1,5 @@
 //! The trace of a run: its messages, disk operations and trace events, in order. Every entry feeds a running hash, so
-//! two runs of a seed are identical if their hashes match. The most recent entries are also kept, or all of them on
-//! request.
+//! two runs of a seed are identical if their hashes match. The last entry is also kept, or all of them on request.
 //!
 //! Invariants:
 //! - An entry contains only virtual time, a node number and data determined by the seed: no addresses and no real time.
@@ -9,8 +8,7 @@
 //! Entries are formatted only when they are read, because a run has millions of them.
 
 use std::{
-    collections::VecDeque,
-    fmt::{self, Display, Write},
+    fmt::{self, Display},
     hash::Hash,
     sync::{Arc, Mutex, MutexGuard},
 };
@@ -20,24 +18,21 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::recording::Recording;
 
-/// How many of the most recent entries are kept by default.
-const TAIL_ENTRIES: usize = 200;
-
 /// The maximum count of numbers in one entry.
 const NUMBERS_MAX: usize = 4;
 
 /// The trace of a run. Clones are cheap and share the same state.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Trace(Arc<Mutex<Inner>>);
 
+#[derive(Default)]
 struct Inner {
     hash: Xxh3,
-    entries: VecDeque<Entry>,
-    entries_max: usize,
-    recorded: u64,
+    entries: Vec<Entry>,
+    /// Whether `entries` has all entries, instead of only the last one.
+    keeps_all: bool,
     recording: Option<Recording>,
-    /// The recording, once it has been ended.
-    ended: Option<Recording>,
+    has_recording_ended: bool,
 }
 
 struct Entry {
@@ -54,26 +49,14 @@ enum What {
 }
 
 impl Trace {
-    /// Creates a trace that keeps only the hash and the most recent entries.
+    /// Creates a trace that keeps only the hash and the last entry.
     pub fn new() -> Self {
-        Self::keeping(TAIL_ENTRIES)
+        Self::default()
     }
 
     /// Creates a trace that keeps every entry.
     pub fn with_text() -> Self {
-        Self::keeping(usize::MAX)
-    }
-
-    fn keeping(entries_max: usize) -> Self {
-        let inner = Inner {
-            hash: Xxh3::new(),
-            entries: VecDeque::new(),
-            entries_max,
-            recorded: 0,
-            recording: None,
-            ended: None,
-        };
-        Self(Arc::new(Mutex::new(inner)))
+        Self(Arc::new(Mutex::new(Inner { keeps_all: true, ..Inner::default() })))
     }
 
     /// Enables the recording.
@@ -84,21 +67,19 @@ impl Trace {
 
     /// Applies `update` to the recording, if one is active.
     pub fn recording(&self, update: impl FnOnce(&mut Recording)) {
-        if let Some(recording) = &mut self.inner().recording {
+        if let Some(recording) = self.inner().active_recording() {
             update(recording);
         }
     }
 
     /// Ends the recording and returns it.
     pub fn take_recording(&self) -> Option<Recording> {
-        self.end_recording();
-        self.inner().ended.take()
+        self.inner().recording.take()
     }
 
     /// Stops adding to the recording, because a page can show only one cluster.
     pub fn end_recording(&self) {
-        let mut inner = self.inner();
-        inner.ended = inner.recording.take().or(inner.ended.take());
+        self.inner().has_recording_ended = true;
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -132,7 +113,7 @@ impl Trace {
     pub fn fact(&self, now: u64, node: usize, fact: &TraceEvent) {
         let mut inner = self.inner();
         fact.hash(&mut inner.hash);
-        if let Some(recording) = inner.recording.as_mut().filter(|_| !fact.is_per_request()) {
+        if let Some(recording) = inner.active_recording().filter(|_| !fact.is_per_request()) {
             recording.fact(now, node, fact);
         }
         inner.push(now, node, "fact", What::Fact(fact.clone()));
@@ -143,49 +124,35 @@ impl Trace {
         self.inner().hash.digest()
     }
 
-    /// Returns the number of entries recorded so far.
-    pub fn recorded(&self) -> u64 {
-        self.inner().recorded
-    }
-
     /// Returns the time of the last entry, in true nanoseconds.
     pub fn last_at(&self) -> u64 {
-        self.inner().entries.back().map_or(0, |entry| entry.at)
+        self.inner().entries.last().map_or(0, |entry| entry.at)
     }
 
-    /// Returns the most recent entries as text.
-    pub fn tail(&self) -> Vec<String> {
-        let inner = self.inner();
-        let skipped = inner.entries.len().saturating_sub(TAIL_ENTRIES);
-        inner.entries.iter().skip(skipped).map(Entry::to_string).collect()
+    /// Returns the last entry as text.
+    pub fn last_entry(&self) -> Option<String> {
+        self.inner().entries.last().map(Entry::to_string)
     }
 
     /// Returns all retained entries, one per line.
     pub fn text(&self) -> String {
-        let mut text = String::new();
-        for entry in &self.inner().entries {
-            writeln!(text, "{entry}").expect("writing to a String cannot fail");
-        }
-        text
-    }
-}
-
-impl Default for Trace {
-    fn default() -> Self {
-        Self::new()
+        self.inner().entries.iter().map(|entry| format!("{entry}\n")).collect()
     }
 }
 
 impl Inner {
+    fn active_recording(&mut self) -> Option<&mut Recording> {
+        self.recording.as_mut().filter(|_| !self.has_recording_ended)
+    }
+
     fn push(&mut self, at: u64, node: usize, words: &str, what: What) {
-        self.recorded += 1;
         self.hash.update(words.as_bytes());
         self.hash.update(&at.to_le_bytes());
         self.hash.update(&(node as u64).to_le_bytes());
-        if self.entries.len() >= self.entries_max {
-            self.entries.pop_front();
+        if !self.keeps_all {
+            self.entries.clear();
         }
-        self.entries.push_back(Entry { at, node, what });
+        self.entries.push(Entry { at, node, what });
     }
 }
 
@@ -230,13 +197,12 @@ mod tests {
 
     #[test]
     fn entries_read_as_lines() {
-        let trace = Trace::new();
-        trace.note(1_500_000_000, 2, "-> node{}, {} bytes", [3, 77]);
-        trace.record(2, 100, "decides", "to stop");
-        trace.fact(3, 0, &TraceEvent::Decision(matrixkv::types::DecisionKind::Other, "x".into()));
-        assert_eq!(trace.tail()[0], "    1.500000000 n2   -> node3, 77 bytes");
-        assert_eq!(trace.text().lines().count(), 3);
-        (0..1000).for_each(|n| trace.note(n, 0, "{}", [n]));
-        assert_eq!((trace.tail().len(), trace.recorded()), (TAIL_ENTRIES, 1003));
+        for (trace, lines) in [(Trace::new(), 1), (Trace::with_text(), 3)] {
+            trace.record(2, 100, "decides", "to stop");
+            trace.fact(3, 0, &TraceEvent::Decision(matrixkv::types::DecisionKind::Other, "x".into()));
+            trace.note(1_500_000_000, 2, "-> node{}, {} bytes", [3, 77]);
+            assert_eq!(trace.last_entry().unwrap(), "    1.500000000 n2   -> node3, 77 bytes");
+            assert_eq!(trace.text().lines().count(), lines);
+        }
     }
 }

@@ -139,7 +139,7 @@ fn run_on_thread(options: Options, course: Driver) -> Report {
 /// is read.
 fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
     let (at, limit) = (Duration::from_nanos(trace.last_at()), watchdog::stuck_after().as_secs());
-    let last = trace.tail().pop().unwrap_or_default();
+    let last = trace.last_entry().unwrap_or_default();
     let message = format!("a task loops without waiting, or blocks on a lock: {limit} s after `{}`", last.trim());
     write_files(&Options { history: None, ..options.clone() }, &[], trace);
     Report {
