@@ -22,9 +22,8 @@ pub(super) enum Use {
     Dead,
 }
 
-pub(super) struct Connection {
-    pub ends: [End; 2],
-}
+/// The end that connected, and the end that accepted.
+pub(super) type Connection = [End; 2];
 
 #[derive(Default)]
 pub(super) struct End {

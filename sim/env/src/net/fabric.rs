@@ -157,7 +157,7 @@ impl Fabric {
             Event::Wake(waiting) => drop(waiting.send(())),
             Event::Envelope { inbox, since, arrival } => self.envelope_arrives(now, inbox, since, *arrival),
             Event::Parcel { connection, end, parcel } => self.parcel_arrives(now, connection, end, parcel),
-            Event::SilentLink { direction, since } => self.link_is_silent(now, direction, since),
+            Event::SilentLink { direction, since } => self.give_up_link(now, direction, since),
             Event::SilentHost(node) => self.give_up_dead(now, node),
         }
     }
@@ -191,11 +191,5 @@ impl Fabric {
     /// Draws the time at which a connection that goes silent at `now` times out.
     pub(super) fn notices_silence(&mut self, now: u64) -> u64 {
         now + (SILENCE_MAX + self.rng.duration(Duration::ZERO, NOTICE_MAX)).as_nanos() as u64
-    }
-
-    fn link_is_silent(&mut self, now: u64, direction: Direction, since: u64) {
-        if self.links.cut_since(direction) == Some(since) {
-            self.give_up_link(now, direction);
-        }
     }
 }

@@ -100,7 +100,7 @@ impl Net {
 
     /// Makes faults on links between nodes drop, delay and duplicate individual envelopes, instead of stalling streams.
     pub fn harm_envelopes(&self) {
-        self.with(|fabric, _| fabric.links.harm_envelopes());
+        self.with(|fabric, _| fabric.links.harms_envelopes = true);
     }
 
     /// Starts keeping copies of envelopes, which [`Self::hold`] and [`Self::deliver_old`] require.
@@ -124,26 +124,26 @@ impl Net {
     /// Heals all partitions and DNS faults, drops all held envelopes, and resets every link to the default policy.
     pub fn mend_all(&self) {
         self.with(|fabric, now| {
-            fabric.links.all_cuts().into_iter().for_each(|direction| fabric.mend(now, direction));
+            fabric.links.cuts.clone().into_keys().for_each(|direction| fabric.mend(now, direction));
             fabric.inboxes.values_mut().for_each(|inbox| inbox.old.stop_holding());
             fabric.names = NameServers::default();
-            fabric.links.reset_policies();
+            fabric.links.policies.clear();
         });
     }
 
     /// Sets the policy for one direction of a link, overriding the default.
     pub fn set_policy(&self, from: usize, to: usize, policy: Policy) {
-        self.with(|fabric, _| fabric.links.set_policy((from, to), policy));
+        self.with(|fabric, _| fabric.links.policies.insert((from, to), policy));
     }
 
     /// Resets every link to the default policy.
     pub fn reset_policies(&self) {
-        self.with(|fabric, _| fabric.links.reset_policies());
+        self.with(|fabric, _| fabric.links.policies.clear());
     }
 
     /// Sets the policy for all links that have none of their own.
     pub fn set_default_policy(&self, policy: Policy) {
-        self.with(|fabric, _| fabric.links.set_default_policy(policy));
+        self.with(|fabric, _| fabric.links.default_policy = policy);
     }
 
     /// Limits the total traffic between `node` and other nodes to `rate` bytes per second in each direction. `None`
@@ -213,7 +213,8 @@ impl Net {
 
 impl Fabric {
     fn cut(&mut self, now: u64, direction: (usize, usize)) {
-        if self.links.cut(direction, now) {
+        if !self.links.is_cut(direction) {
+            self.links.cuts.insert(direction, now);
             self.trace.note(now, direction.0, "link to node{} is cut", [direction.1 as u64]);
             self.trace.recording(|recording| recording.cuts.push((now, direction, true)));
             let noticed = self.notices_silence(now);
@@ -222,7 +223,7 @@ impl Fabric {
     }
 
     fn mend(&mut self, now: u64, direction: (usize, usize)) {
-        if let Some(since) = self.links.mend(direction) {
+        if let Some(since) = self.links.cuts.remove(&direction) {
             self.trace.note(now, direction.0, "link to node{} is mended", [direction.1 as u64]);
             self.trace.recording(|recording| recording.cuts.push((now, direction, false)));
             self.unpark(now, direction, Duration::from_nanos(now - since));

@@ -2,16 +2,10 @@
 
 use std::{collections::BTreeMap, io, time::Duration};
 
-use super::{
-    Net,
-    address::{FIRST_CLIENT, resolve},
-};
+use super::{Net, address::resolve};
 
 /// How long Linux's resolver waits for a dead name server before it tries the next one.
 const SLOW: Duration = Duration::from_secs(5);
-
-/// A node and port, or `None` for an address at which no machine responds.
-type Door = Option<(usize, u16)>;
 
 /// A kind of DNS fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,18 +30,18 @@ struct Trouble {
 pub(super) struct NameServers(BTreeMap<usize, Trouble>);
 
 impl NameServers {
-    /// Resolves `address` for node `here`, applying the active faults.
-    fn resolve(&self, here: usize, address: &str) -> io::Result<Door> {
-        let (node, port) = resolve(here, address)?;
-        if here >= FIRST_CLIENT || !address.starts_with("node") {
-            return Ok(Some((node, port)));
+    /// Resolves `host` for the server `here`, applying the active faults.
+    fn resolve(&self, here: usize, host: &str) -> io::Result<Option<usize>> {
+        let (node, _) = resolve(here, &format!("{host}:0"))?;
+        if !host.starts_with("node") {
+            return Ok(Some(node));
         }
         if self.of(NameTrouble::Fail, here).is_some() {
             return Err(io::Error::other("no name server answers"));
         }
         let next = |Trouble { nodes, .. }: &Trouble| nodes.iter().cycle().skip_while(|n| **n != node).nth(1).copied();
         let answering = self.of(NameTrouble::Swap, node).and_then(next).unwrap_or(node);
-        Ok(self.of(NameTrouble::Lag, node).is_none().then_some((answering, port)))
+        Ok(self.of(NameTrouble::Lag, node).is_none().then_some(answering))
     }
 
     fn of(&self, kind: NameTrouble, node: usize) -> Option<&Trouble> {
@@ -67,11 +61,11 @@ impl Net {
         self.with(|fabric, _| fabric.names.0.remove(&number));
     }
 
-    /// Resolves `host` on behalf of node `here`. Returns `None` if no machine responds at the resulting address.
+    /// Resolves `host` on behalf of the server `here`. Returns `None` if no machine responds at the resulting address.
     pub(crate) async fn look_up(self, here: usize, host: String) -> io::Result<Option<usize>> {
         if self.with(|fabric, _| fabric.names.of(NameTrouble::Slow, here).is_some()) {
             self.delay(SLOW).await;
         }
-        Ok(self.with(|fabric, _| fabric.names.resolve(here, &format!("{host}:0")))?.map(|(node, _)| node))
+        self.with(|fabric, _| fabric.names.resolve(here, &host))
     }
 }

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     address::FIRST_CLIENT,
-    connection::{Connection, End, Parcel, Use},
+    connection::{End, Parcel, Use},
     fabric::{Event, Fabric},
     policy::Direction,
 };
@@ -45,12 +45,12 @@ impl Fabric {
     pub(super) fn open_connection(&mut self, now: u64, from: usize, to: usize) -> u64 {
         let number = self.id();
         self.trace.note(now, from, "opens stream {} to node{}", [number, to as u64]);
-        self.connections.insert(number, Connection { ends: [from, to].map(|node| End { node, ..End::default() }) });
+        self.connections.insert(number, [from, to].map(|node| End { node, ..End::default() }));
         number
     }
 
     fn end(&mut self, connection: u64, end: usize) -> &mut End {
-        &mut self.connections.get_mut(&connection).expect("a connection stays while an end is open").ends[end]
+        &mut self.connections.get_mut(&connection).expect("a connection stays while an end is open")[end]
     }
 
     /// Reads the bytes that have arrived. At the end of the stream, returns `Ok` without any bytes.
@@ -60,7 +60,7 @@ impl Fabric {
         out: &mut tokio::io::ReadBuf<'_>,
         waker: &Waker,
     ) -> Poll<io::Result<()>> {
-        let Some(ends) = self.connections.get_mut(&connection).map(|connection| &mut connection.ends) else {
+        let Some(ends) = self.connections.get_mut(&connection) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
         let taken = ends[end].take(out);
@@ -89,10 +89,9 @@ impl Fabric {
         bytes: &[u8],
         waker: &Waker,
     ) -> Poll<io::Result<usize>> {
-        if !self.connections.contains_key(&connection) {
+        let Some(ends) = self.connections.get(&connection) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
-        }
-        let ends = &self.connections[&connection].ends;
+        };
         let window = self.limits.window((ends[end].node, ends[1 - end].node)).unwrap_or(WINDOW_BYTES).min(WINDOW_BYTES);
         let own = self.end(connection, end);
         if let Some(kind) = own.broken {
@@ -120,10 +119,8 @@ impl Fabric {
 
     /// Shuts down the sending side of this end.
     pub(super) fn shut_down(&mut self, now: u64, (connection, end): (u64, usize)) {
-        if !self.connections.contains_key(&connection) {
-            return;
-        }
-        let own = self.end(connection, end);
+        let Some(ends) = self.connections.get_mut(&connection) else { return };
+        let own = &mut ends[end];
         if own.state == Use::Open && own.broken.is_none() && !own.fin_sent {
             own.fin_sent = true;
             self.post(now, connection, end, Parcel::Fin);
@@ -132,8 +129,8 @@ impl Fabric {
 
     /// Closes this end. Like a real operating system, sends a reset if there are unread bytes.
     pub(super) fn close_end(&mut self, now: u64, (connection, end): (u64, usize)) {
-        let Some(found) = self.connections.get_mut(&connection) else { return };
-        let own = &mut found.ends[end];
+        let Some(ends) = self.connections.get_mut(&connection) else { return };
+        let own = &mut ends[end];
         if own.state == Use::Open {
             own.state = Use::Closed;
             let (unread, silent) = (!own.inbox.is_empty(), own.broken.is_some() || own.fin_sent);
@@ -147,7 +144,8 @@ impl Fabric {
     }
 
     fn forget_if_unused(&mut self, connection: u64) {
-        let unused = self.connections.get(&connection).is_some_and(|c| c.ends.iter().all(|end| end.state != Use::Open));
+        let unused =
+            self.connections.get(&connection).is_some_and(|ends| ends.iter().all(|end| end.state != Use::Open));
         // Keep the connection while either end is open, because parked parcels may still have to reach it. Once both
         // are closed, no one misses the parcels in flight.
         if unused {
@@ -157,15 +155,13 @@ impl Fabric {
 
     /// Sends a parcel from `end` to the other end, after all earlier parcels.
     fn post(&mut self, now: u64, connection: u64, end: usize, parcel: Parcel) {
-        let ends = &self.connections[&connection].ends;
+        let ends = &self.connections[&connection];
         let direction = (ends[end].node, ends[1 - end].node);
         if let Parcel::Bytes(bytes) = &parcel {
             let numbers = [connection, bytes.len() as u64, xxh3_64(bytes)];
             self.trace.note(now, direction.0, "stream {}: writes {} bytes, hash {}", numbers);
-            recording(
-                &self.trace,
-                Piece { at: now, stream: (connection, end), direction, moved: Moved::Written(bytes.clone()) },
-            );
+            let moved = Moved::Written(bytes.clone());
+            recording(&self.trace, Piece { at: now, stream: (connection, end), direction, moved });
         }
         // With envelope faults, bytes cross a cut link, and the receiver's inbox drops the envelopes instead.
         let passes_cut = self.links.harms_envelopes(direction) && matches!(parcel, Parcel::Bytes(_));
@@ -186,9 +182,9 @@ impl Fabric {
     }
 
     pub(super) fn parcel_arrives(&mut self, now: u64, connection: u64, end: usize, parcel: Parcel) {
-        let Some(found) = self.connections.get_mut(&connection) else { return };
-        let other = found.ends[1 - end].node;
-        let own = &mut found.ends[end];
+        let Some(ends) = self.connections.get_mut(&connection) else { return };
+        let other = ends[1 - end].node;
+        let own = &mut ends[end];
         match (own.state, parcel) {
             (Use::Open, Parcel::Bytes(bytes)) => {
                 self.trace.note(now, own.node, "stream {}: {} bytes arrive", [connection, bytes.len() as u64]);
@@ -227,15 +223,8 @@ impl Fabric {
     /// Resends the parcels that were waiting for this direction, at the operating system's next retransmission.
     pub(super) fn unpark(&mut self, now: u64, direction: Direction, cut: Duration) {
         // Include closed ends, because an end that was closed during the partition has yet to deliver its FIN or reset.
-        let concerned = |ends: &[End; 2], end: usize| (ends[end].node, ends[1 - end].node) == direction;
-        let all = self.connections.iter().flat_map(|(connection, found)| {
-            (0..2).filter(|end| concerned(&found.ends, *end)).map(|end| (*connection, end))
-        });
-        for (connection, end) in all.collect::<Vec<_>>() {
+        for (connection, end) in self.ends(|own, other| (own.node, other.node) == direction && !own.parked.is_empty()) {
             let parked = std::mem::take(&mut self.end(connection, end).parked);
-            if parked.is_empty() {
-                continue;
-            }
             let again = now + self.links.repeat_after_cut(direction, cut).as_nanos() as u64;
             for parcel in parked {
                 self.set_off(again, direction, (connection, end), parcel);
@@ -243,48 +232,50 @@ impl Fabric {
         }
     }
 
-    /// Returns the open ends for which `concerned` holds, given the end's own node and its peer's node.
-    fn ends(&self, concerned: impl Fn(usize, usize) -> bool) -> impl Iterator<Item = (u64, usize)> {
-        self.connections.iter().flat_map(move |(connection, found)| {
-            let concerned = [0, 1].map(|end: usize| {
-                let (own, other) = (&found.ends[end], &found.ends[1 - end]);
-                own.state == Use::Open && concerned(own.node, other.node)
-            });
-            (0..2).filter(move |end| concerned[*end]).map(|end| (*connection, end))
-        })
+    /// Returns the ends that `matches` accepts. It gets each end and its peer.
+    fn ends(&self, matches: impl Fn(&End, &End) -> bool) -> Vec<(u64, usize)> {
+        let all = self.connections.iter().flat_map(|(connection, ends)| [0, 1].map(|end| (*connection, end, ends)));
+        let matching = all.filter(|(_, end, ends)| matches(&ends[*end], &ends[1 - end]));
+        matching.map(|(connection, end, _)| (connection, end)).collect()
     }
 
-    /// Breaks all streams across a link with a timeout error.
-    pub(super) fn give_up_link(&mut self, now: u64, (a, b): Direction) {
-        let ends: Vec<_> = self.ends(|from, to| (from, to) == (a, b) || (from, to) == (b, a)).collect();
-        ends.into_iter().for_each(|(connection, end)| self.break_end(now, connection, end, io::ErrorKind::TimedOut));
+    fn open_ends_between(&self, a: usize, b: usize) -> Vec<(u64, usize)> {
+        self.ends(|own, other| own.state == Use::Open && [(a, b), (b, a)].contains(&(own.node, other.node)))
     }
 
-    /// Times out the streams to a machine that lost power, except those to its next incarnation.
-    pub(super) fn give_up_dead(&mut self, now: u64, node: usize) {
-        let ends: Vec<_> = self.ends(|_, to| to == node).collect();
-        for (connection, end) in ends {
-            if self.connections[&connection].ends[1 - end].state == Use::Dead {
+    /// Breaks all streams across a link with a timeout error, if the link has been cut continuously from time `since`.
+    pub(super) fn give_up_link(&mut self, now: u64, (a, b): Direction, since: u64) {
+        if self.links.cuts.get(&(a, b)) == Some(&since) {
+            for (connection, end) in self.open_ends_between(a, b) {
                 self.break_end(now, connection, end, io::ErrorKind::TimedOut);
             }
         }
     }
 
+    /// Times out the streams to a machine that lost power, except those to its next incarnation.
+    pub(super) fn give_up_dead(&mut self, now: u64, node: usize) {
+        let has_dead_peer =
+            |own: &End, other: &End| own.state == Use::Open && other.node == node && other.state == Use::Dead;
+        for (connection, end) in self.ends(has_dead_peer) {
+            self.break_end(now, connection, end, io::ErrorKind::TimedOut);
+        }
+    }
+
     /// Returns the node at the other end.
     pub(super) fn other_node(&self, (connection, end): (u64, usize)) -> Option<usize> {
-        Some(self.connections.get(&connection)?.ends[1 - end].node)
+        Some(self.connections.get(&connection)?[1 - end].node)
     }
 
     /// Closes all ends on `node`, whose process died while its machine stayed up.
     pub(super) fn close_all(&mut self, now: u64, node: usize) {
-        let ends: Vec<_> = self.ends(|from, _| from == node).collect();
-        ends.into_iter().for_each(|end| self.close_end(now, end));
+        for end in self.ends(|own, _| own.state == Use::Open && own.node == node) {
+            self.close_end(now, end);
+        }
     }
 
     /// Marks all ends on `node` as dead after a power failure. They send nothing, not even a reset.
     pub(super) fn let_die(&mut self, node: usize) {
-        let ends: Vec<_> = self.ends(|from, _| from == node).collect();
-        for (connection, end) in ends {
+        for (connection, end) in self.ends(|own, _| own.state == Use::Open && own.node == node) {
             let own = self.end(connection, end);
             (own.state, own.parked) = (Use::Dead, Vec::new());
             self.forget_if_unused(connection);
@@ -293,8 +284,7 @@ impl Fabric {
 
     /// Resets every stream between two nodes. A random prefix of the bytes in flight arrives first.
     pub(super) fn reset_between(&mut self, now: u64, a: usize, b: usize) {
-        let ends: Vec<_> = self.ends(|from, to| (from, to) == (a, b) || (from, to) == (b, a)).collect();
-        for (connection, end) in ends {
+        for (connection, end) in self.open_ends_between(a, b) {
             self.deliver_a_part(now, connection, end);
             self.break_end(now, connection, end, io::ErrorKind::ConnectionReset);
         }
@@ -302,15 +292,10 @@ impl Fabric {
 
     fn deliver_a_part(&mut self, now: u64, connection: u64, end: usize) {
         let under_way = |event: &Event| matches!(event, Event::Parcel { connection: c, end: e, .. } if (*c, *e) == (connection, end));
-        let mine: Vec<_> = self.queue.iter().filter(|(_, event)| under_way(event)).map(|(key, _)| *key).collect();
-        let mut first = true;
-        for key in mine {
-            let event = self.queue.remove(&key);
-            if let Some(Event::Parcel { parcel: Parcel::Bytes(bytes), .. }) = event.filter(|_| first) {
-                let part = bytes.slice(..self.rng.below(bytes.len() as u64 + 1) as usize);
-                self.parcel_arrives(now, connection, end, Parcel::Bytes(part));
-            }
-            first = false;
+        let in_flight: Vec<_> = self.queue.extract_if(.., |_, event| under_way(event)).collect();
+        if let Some((_, Event::Parcel { parcel: Parcel::Bytes(bytes), .. })) = in_flight.first() {
+            let part = bytes.slice(..self.rng.below(bytes.len() as u64 + 1) as usize);
+            self.parcel_arrives(now, connection, end, Parcel::Bytes(part));
         }
     }
 }

@@ -37,12 +37,6 @@ impl Policy {
     const LOOPBACK: Policy = Policy { latency: (Duration::from_micros(10), Duration::from_micros(50)), ..Policy::GOOD };
 }
 
-impl Default for Policy {
-    fn default() -> Self {
-        Self::GOOD
-    }
-}
-
 /// The fate of a packet, or of an envelope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
@@ -80,22 +74,19 @@ struct Rngs {
 /// The policies and partitions of all links.
 pub(super) struct Links {
     seed: u64,
-    policy: Policy,
-    policies: BTreeMap<Direction, Policy>,
+    /// The policy of all directions that have none in `policies`.
+    pub default_policy: Policy,
+    pub policies: BTreeMap<Direction, Policy>,
     /// The directions that are cut, each with the time at which the cut began.
-    cuts: BTreeMap<Direction, u64>,
+    pub cuts: BTreeMap<Direction, u64>,
     rngs: BTreeMap<Direction, Rngs>,
-    harms_envelopes: bool,
+    pub harms_envelopes: bool,
 }
 
 impl Links {
     pub(super) fn new(seed: u64) -> Self {
         let (policies, cuts, rngs) = Default::default();
-        Links { seed, policy: Policy::GOOD, policies, cuts, rngs, harms_envelopes: false }
-    }
-
-    pub(super) fn harm_envelopes(&mut self) {
-        self.harms_envelopes = true;
+        Links { seed, default_policy: Policy::GOOD, policies, cuts, rngs, harms_envelopes: false }
     }
 
     /// Returns whether faults in this direction apply to envelopes instead of the bytes of streams.
@@ -103,49 +94,15 @@ impl Links {
         self.harms_envelopes && from.max(to) < FIRST_CLIENT
     }
 
-    pub(super) fn set_default_policy(&mut self, policy: Policy) {
-        self.policy = policy;
-    }
-
-    pub(super) fn set_policy(&mut self, direction: Direction, policy: Policy) {
-        self.policies.insert(direction, policy);
-    }
-
-    pub(super) fn reset_policies(&mut self) {
-        self.policies.clear();
-    }
-
-    /// Cuts `direction`, and returns whether it was open before.
-    pub(super) fn cut(&mut self, direction: Direction, now: u64) -> bool {
-        let open = !self.cuts.contains_key(&direction);
-        if open {
-            self.cuts.insert(direction, now);
-        }
-        open
-    }
-
-    /// Restores `direction`, and returns when it was cut, if it was.
-    pub(super) fn mend(&mut self, direction: Direction) -> Option<u64> {
-        self.cuts.remove(&direction)
-    }
-
-    pub(super) fn cut_since(&self, direction: Direction) -> Option<u64> {
-        self.cuts.get(&direction).copied()
-    }
-
     pub(super) fn is_cut(&self, direction: Direction) -> bool {
         self.cuts.contains_key(&direction)
-    }
-
-    pub(super) fn all_cuts(&self) -> Vec<Direction> {
-        self.cuts.keys().copied().collect()
     }
 
     fn policy(&self, (from, to): Direction) -> Policy {
         match self.policies.get(&(from, to)) {
             _ if from == to => Policy::LOOPBACK,
             Some(policy) => *policy,
-            None => self.policy,
+            None => self.default_policy,
         }
     }
 
@@ -213,7 +170,7 @@ mod tests {
     fn a_link_does_what_its_policy_says() {
         let mut links = Links::new(1);
         let late_by = Duration::from_secs(1);
-        links.set_policy((0, 1), Policy { loss: 0.3, duplicate: 0.2, late: 0.1, late_by, ..Policy::GOOD });
+        links.policies.insert((0, 1), Policy { loss: 0.3, duplicate: 0.2, late: 0.1, late_by, ..Policy::GOOD });
         let fates: Vec<_> = (0..10_000).map(|_| links.fate((0, 1))).collect();
         let count = |what: fn(&Fate) -> bool| fates.iter().filter(|fate| what(fate)).count();
         assert!((2800..3200).contains(&count(|fate| *fate == Fate::Lost)));
@@ -225,10 +182,10 @@ mod tests {
     #[test]
     fn a_cut_has_one_direction_and_spares_loopback() {
         let mut links = Links::new(1);
-        assert!(links.cut((0, 1), 5) && !links.cut((0, 1), 6));
+        links.cuts.insert((0, 1), 5);
         assert_eq!(links.fate((0, 1)), Fate::Cut);
         assert_matches!(links.fate((1, 0)), Fate::Arrives { .. });
-        assert_eq!((links.mend((0, 1)), links.mend((0, 1))), (Some(5), None));
+        links.cuts.clear();
         assert_matches!(links.fate((0, 1)), Fate::Arrives { .. });
     }
 
@@ -236,7 +193,7 @@ mod tests {
     fn faults_do_not_disturb_each_other() {
         let lost = |duplicate: f64| {
             let mut links = Links::new(7);
-            links.set_default_policy(Policy { loss: 0.3, duplicate, ..Policy::GOOD });
+            links.default_policy = Policy { loss: 0.3, duplicate, ..Policy::GOOD };
             (0..200).map(|_| links.fate((0, 1)) == Fate::Lost).collect::<Vec<_>>()
         };
         assert_eq!(lost(0.0), lost(0.5));

@@ -91,11 +91,9 @@ impl Net {
     /// Listens on `address` of `node`.
     pub(crate) fn listen(&self, node: usize, address: &str) -> io::Result<SimListener> {
         let (accepted_in, accepted) = mpsc::unbounded_channel();
-        let (socket, number) = self.with(|fabric, _| {
-            let number = fabric.id();
-            let socket = fabric.bind(node, address, Socket { listener: number, accepted: accepted_in })?;
-            Ok::<_, io::Error>((socket, number))
-        })?;
+        let number = self.with(|fabric, _| fabric.id());
+        let socket =
+            self.with(|fabric, _| fabric.bind(node, address, Socket { listener: number, accepted: accepted_in }))?;
         Ok(SimListener { net: self.clone(), socket, number, accepted })
     }
 
