@@ -148,8 +148,8 @@ impl Executor for Host {
 
     fn run_blocking(&self, pool: BlockingPool, job: Box<dyn FnOnce() + Send>) -> Task {
         match pool {
-            BlockingPool::General | BlockingPool::Inline => Box::pin(self.disk.offload(job)),
-            BlockingPool::Reads => Box::pin(self.disk.offload_read(job)),
+            BlockingPool::General | BlockingPool::Inline => Box::pin(self.disk.clone().offload(job)),
+            BlockingPool::Reads => Box::pin(self.disk.clone().offload_read(job)),
         }
     }
 

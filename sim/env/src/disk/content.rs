@@ -108,10 +108,15 @@ impl Content {
         self.forgotten.append(&mut self.changed);
     }
 
-    /// Makes all current contents durable, including blocks that a failed sync left unwritten.
-    pub(super) fn settle(&mut self) {
-        self.changed.append(&mut self.forgotten);
-        self.sync();
+    /// Returns a fully durable copy of the bytes that `cp` would read, including blocks that a failed sync left
+    /// unwritten.
+    pub(super) fn as_current(&self) -> Content {
+        Content {
+            bytes: self.bytes.clone(),
+            durable: self.bytes.clone(),
+            held: self.held.clone(),
+            ..Content::default()
+        }
     }
 
     /// Returns a copy of the file as of its last sync.

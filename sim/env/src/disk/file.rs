@@ -1,14 +1,10 @@
 //! An open file on a simulated disk.
 
-use std::{fmt, io, path::PathBuf};
+use std::{fmt, io, path::PathBuf, sync::MutexGuard};
 
 use matrixkv::env::File;
 
-use super::{
-    SimDisk,
-    machine::{Machine, Operation},
-    names::Inode,
-};
+use super::{SimDisk, content::Content, machine::Operation, names::Inode};
 
 /// An open file. It belongs to the process that opened it, and all operations fail once that process is dead.
 pub struct SimFile {
@@ -18,36 +14,29 @@ pub struct SimFile {
 }
 
 impl SimFile {
-    fn operate(&self, operation: Operation, work: impl FnOnce(&mut super::content::Content)) -> io::Result<()> {
-        let mut machine = self.disk.admitted()?;
-        self.demand_space(&mut machine, operation)?;
-        machine.operate(operation, &self.path, |_| {
-            work(&mut self.file.lock().expect("no holder panics"));
-            Ok(())
-        })
+    fn content(&self) -> MutexGuard<'_, Content> {
+        self.file.lock().expect("no holder panics")
     }
 
-    fn demand_space(&self, machine: &mut Machine, operation: Operation) -> io::Result<()> {
-        let Operation::Write { offset, bytes } = operation else { return Ok(()) };
-        let more = self.file.lock().expect("no holder panics").space_for(offset as usize, bytes as usize);
-        machine.demand_space(more)
+    fn operate(&self, operation: Operation, work: impl FnOnce(&mut Content)) -> io::Result<()> {
+        self.disk.admitted()?.operate(operation, &self.path, |_| work(&mut self.content()))
     }
 }
 
 impl File for SimFile {
     fn len(&self) -> io::Result<u64> {
         drop(self.disk.admitted()?);
-        Ok(self.file.lock().expect("no holder panics").len() as u64)
+        Ok(self.content().len() as u64)
     }
 
     fn allocated_bytes(&self) -> io::Result<u64> {
         drop(self.disk.admitted()?);
-        Ok(self.file.lock().expect("no holder panics").occupied())
+        Ok(self.content().occupied())
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.disk.admitted()?.read(&self.path, offset, out.len() as u64)?;
-        let read = self.file.lock().expect("no holder panics").read(offset as usize, out);
+        let read = self.content().read(offset as usize, out);
         read.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the file ends before"))
     }
 
@@ -70,6 +59,8 @@ impl File for SimFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let more = self.content().space_for(offset as usize, bytes.len());
+        self.disk.admitted()?.demand_space(more)?;
         let operation = Operation::Write { offset, bytes: bytes.len() as u64 };
         self.operate(operation, |content| content.write(offset as usize, bytes))
     }
@@ -81,13 +72,9 @@ impl File for SimFile {
     fn sync(&self) -> io::Result<()> {
         super::coroutine::pause();
         let mut machine = self.disk.admitted()?;
-        let content = || self.file.lock().expect("no holder panics");
-        let synced = machine.operate(Operation::Sync, &self.path, |_| {
-            content().sync();
-            Ok(())
-        });
+        let synced = machine.operate(Operation::Sync, &self.path, |_| self.content().sync());
         if synced.is_err() && !machine.crashed {
-            content().fail_to_sync();
+            self.content().fail_to_sync();
         }
         synced
     }

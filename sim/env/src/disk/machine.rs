@@ -161,7 +161,7 @@ impl Machine {
         &mut self,
         operation: Operation,
         path: &Path,
-        work: impl FnOnce(&mut Names) -> io::Result<T>,
+        work: impl FnOnce(&mut Names) -> T,
     ) -> io::Result<T> {
         if is_due(&mut self.error_in, operation, path) {
             return Err(self.fail(operation, path));
@@ -170,7 +170,7 @@ impl Machine {
             // An interrupted write or sync may reach the disk partly or not at all. So apply a write but skip a sync,
             // and let the power failure decide what survives.
             if !matches!(operation, Operation::Sync | Operation::SyncDir) {
-                work(&mut self.names)?;
+                work(&mut self.names);
             }
             self.report(operation, path, "loses power");
             self.crashed = true;
@@ -182,7 +182,7 @@ impl Machine {
             cache.write(path, offset, bytes);
         }
         self.note(operation);
-        work(&mut self.names)
+        Ok(work(&mut self.names))
     }
 
     /// Returns whether reading these bytes would miss the page cache.

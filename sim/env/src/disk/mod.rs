@@ -40,6 +40,7 @@ pub use file::SimFile;
 
 use self::{
     cache::PageCache,
+    content::Content,
     coroutine::Pausing,
     machine::{CAPACITY, Countdown, Machine, Operation},
     names::Names,
@@ -341,8 +342,7 @@ impl SimDisk {
     /// Returns the contents of the file whose name ends with `name`.
     pub fn content(&self, name: &str) -> Option<Vec<u8>> {
         let machine = self.machine();
-        let (_, file) = machine.names.files().find(|(path, _)| path.to_string_lossy().ends_with(name))?;
-        let file = file.lock().expect("no holder panics");
+        let (_, file) = machine.names.ending_with(name)?;
         let mut bytes = vec![0; file.len()];
         file.read(0, &mut bytes).map(|_| bytes)
     }
@@ -367,8 +367,7 @@ impl SimDisk {
         let _open = work();
         let mut machine = self.machine();
         let reads = machine.reads.take()?;
-        let (path, file) = machine.names.files().find(|(path, _)| path.to_string_lossy().ends_with(name))?;
-        let file = file.lock().expect("no holder panics");
+        let (path, file) = machine.names.ending_with(name)?;
         let of_it = reads.into_iter().rev().filter(|(read, ..)| read == path && !needle.is_empty());
         for (_, offset, bytes) in of_it {
             let mut read = vec![0; bytes as usize];
@@ -385,10 +384,8 @@ impl SimDisk {
     /// flipped.
     pub fn flip_bit(&self, name: &str, bytes: Option<Range<u64>>) -> bool {
         let machine = &mut *self.machine();
-        let found = machine.names.files().find(|(path, _)| path.to_string_lossy().ends_with(name));
-        let Some((_, file)) = found else { return false };
-        let place = file.lock().expect("no holder panics").flip_bit(bytes, &mut machine.flip_rng);
-        let Some(place) = place else { return false };
+        let Some((_, mut file)) = machine.names.ending_with(name) else { return false };
+        let Some(place) = file.flip_bit(bytes, &mut machine.flip_rng) else { return false };
         machine.trace.note(machine.now(), machine.node, "disk flips a bit at {}", [place as u64]);
         true
     }
@@ -400,32 +397,61 @@ impl SimDisk {
 
     /// Returns a copy of the current contents of all files.
     pub fn image(&self) -> Image {
-        Image(self.machine().names.copied())
+        Image(self.machine().names.copied("", Content::as_current))
     }
 
     /// Returns a new disk with only the synced contents of the files whose names begin with `prefix`. This is what a
     /// power failure leaves if it loses all unsynced bytes.
     pub fn synced_part(&self, prefix: &str) -> SimDisk {
         let copy = SimDisk::new(0, 0, Trace::new());
-        copy.machine().names = self.machine().names.synced_part(prefix);
+        copy.machine().names = self.machine().names.copied(prefix, Content::as_synced);
         copy
     }
 
     /// Replaces all files with those in `image`. The process must be dead.
     pub fn put_back(&self, image: &Image) {
         let mut machine = self.machine();
-        machine.names = image.0.copied();
-        machine.trace.note(
-            machine.now(),
-            machine.node,
-            "disk is an old copy of {} files",
-            [image.0.files().count() as u64],
-        );
+        machine.names = image.0.copied("", Content::as_current);
+        let files = image.0.files().count() as u64;
+        machine.trace.note(machine.now(), machine.node, "disk is an old copy of {} files", [files]);
     }
 
     /// Returns the counts of operations and faults so far.
     pub fn counters(&self) -> DiskCounters {
         self.machine().counters
+    }
+
+    /// Runs blocking work, and charges one random latency per sync, with a minimum of one. The work itself runs at a
+    /// single instant within that time, so an earlier power failure means that it never happened.
+    pub async fn offload<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let began = now();
+        let (first, share) = {
+            let mut machine = self.machine();
+            (machine.draw_latency(), machine.draw_share())
+        };
+        self.wait_until(began + first.mul_f64(share).as_nanos() as u64).await;
+        let (counting, interleaves) = (self.clone(), self.machine().interleaves);
+        let work = move || {
+            let before = counting.counters().syncs;
+            (work(), counting.counters().syncs - before, counting.take_read_time())
+        };
+        let (value, syncs, reads) = if interleaves { self.interleaved(Box::new(work)).await } else { work() };
+        let more: Duration = (1..syncs).map(|_| self.machine().draw_latency()).sum();
+        let written = if syncs > 0 { self.machine().writes.drained_at(began) } else { began };
+        let end = written + (first + more + reads).as_nanos() as u64;
+        if syncs <= COMMIT_SYNCS_MAX && Duration::from_nanos(end - began) > self.slowest_commit() {
+            self.machine().slowest = began..end;
+        }
+        self.wait_until(end).await;
+        value
+    }
+
+    /// Runs a blocking read, and charges the time of its cache misses. Reads take none of the locks of the engine's
+    /// flush, so they can run while other work is paused.
+    pub(super) async fn offload_read(self, work: impl FnOnce()) {
+        self.wait_until(now() + WAKE_UP.as_nanos() as u64).await;
+        work();
+        self.wait_until(now() + self.take_read_time().as_nanos() as u64).await;
     }
 
     /// Runs `work`, pausing before each of its syncs.
@@ -458,18 +484,17 @@ impl SimDisk {
     /// Waits until time `at` and the end of any stall. Never returns if the process is dead by then.
     async fn wait_until(&self, mut at: u64) {
         loop {
-            let now = time::now().expect("offloaded work runs inside the runtime");
-            if at > now {
-                time::pause(Duration::from_nanos(at - now)).await;
+            if at > now() {
+                time::pause(Duration::from_nanos(at - now())).await;
             }
             let Ok(stalled_until) = self.admitted().map(|machine| machine.stalled_until) else {
                 return std::future::pending().await;
             };
-            if stalled_until <= time::now().expect("still inside the runtime") {
+            if stalled_until <= now() {
                 return;
             }
             // Poll, because the stall may be cancelled early.
-            at = stalled_until.min(time::now().expect("still inside the runtime") + GLANCE.as_nanos() as u64);
+            at = stalled_until.min(now() + GLANCE.as_nanos() as u64);
         }
     }
 }
@@ -497,17 +522,17 @@ impl Disk for SimDisk {
         if !path.parent().is_some_and(|folder| machine.names.is_dir(folder)) {
             return Err(missing("create", path));
         }
-        let file = machine.operate(Operation::Create, path, |names| Ok(names.create(path)))?;
+        let file = machine.operate(Operation::Create, path, |names| names.create(path))?;
         Ok(Box::new(SimFile { disk: self.clone(), path: path.to_owned(), file }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let found = self.admitted()?.operate(Operation::Rename, from, |names| Ok(names.rename(from, to)))?;
+        let found = self.admitted()?.operate(Operation::Rename, from, |names| names.rename(from, to))?;
         found.then_some(()).ok_or_else(|| missing("rename", from))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let found = self.admitted()?.operate(Operation::Remove, path, |names| Ok(names.remove(path)))?;
+        let found = self.admitted()?.operate(Operation::Remove, path, |names| names.remove(path))?;
         found.then_some(()).ok_or_else(|| missing("remove", path))
     }
 
@@ -517,10 +542,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, folder: &Path) -> io::Result<()> {
-        self.admitted()?.operate(Operation::SyncDir, folder, |names| {
-            names.sync_dir(folder);
-            Ok(())
-        })
+        self.admitted()?.operate(Operation::SyncDir, folder, |names| names.sync_dir(folder))
     }
 
     fn space(&self, _folder: &Path) -> io::Result<DiskSpaceStats> {
@@ -540,55 +562,6 @@ impl Disk for SimDisk {
     }
 }
 
-impl SimDisk {
-    /// Runs blocking work, and charges one random latency per sync, with a minimum of one. The work itself runs at a
-    /// single instant within that time, so an earlier power failure means that it never happened.
-    pub fn offload<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(
-        &self,
-        work: W,
-    ) -> impl Future<Output = T> + Send + use<T, W> {
-        let disk = self.clone();
-        async move {
-            let began = time::now().expect("offloaded work runs inside the runtime");
-            let (first, share) = {
-                let mut machine = disk.machine();
-                (machine.draw_latency(), machine.draw_share())
-            };
-            disk.wait_until(began + first.mul_f64(share).as_nanos() as u64).await;
-            let (counting, interleaves) = (disk.clone(), disk.machine().interleaves);
-            let work = move || {
-                let before = counting.counters().syncs;
-                (work(), counting.counters().syncs - before, counting.take_read_time())
-            };
-            let (value, syncs, reads) = if interleaves { disk.interleaved(Box::new(work)).await } else { work() };
-            let more: Duration = (1..syncs).map(|_| disk.machine().draw_latency()).sum();
-            let written = if syncs > 0 { disk.machine().writes.drained_at(began) } else { began };
-            let end = written + (first + more + reads).as_nanos() as u64;
-            if syncs <= COMMIT_SYNCS_MAX && Duration::from_nanos(end - began) > disk.slowest_commit() {
-                disk.machine().slowest = began..end;
-            }
-            disk.wait_until(end).await;
-            value
-        }
-    }
-
-    /// Runs a blocking read, and charges the time of its cache misses. Reads take none of the locks of the engine's
-    /// flush, so they can run while other work is paused.
-    pub fn offload_read<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(
-        &self,
-        work: W,
-    ) -> impl Future<Output = T> + Send + use<T, W> {
-        let disk = self.clone();
-        async move {
-            let now = || time::now().expect("offloaded work runs inside the runtime");
-            disk.wait_until(now() + WAKE_UP.as_nanos() as u64).await;
-            let value = work();
-            disk.wait_until(now() + disk.take_read_time().as_nanos() as u64).await;
-            value
-        }
-    }
-}
-
 impl Lock for SimLock {}
 
 impl Drop for SimLock {
@@ -598,6 +571,10 @@ impl Drop for SimLock {
             machine.locks.remove(&self.path);
         }
     }
+}
+
+fn now() -> u64 {
+    time::now().expect("offloaded work runs inside the runtime")
 }
 
 fn missing(verb: &str, path: &Path) -> io::Error {

@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use matrixkv::types::Rng;
@@ -89,22 +89,17 @@ impl Names {
         self.now.iter()
     }
 
-    /// Returns a fully durable copy of all files, with the contents that `cp` would read.
-    pub(super) fn copied(&self) -> Names {
-        let copy = |(path, file): (&PathBuf, &Inode)| {
-            let mut content = file.lock().expect("no holder panics").clone();
-            content.settle();
-            (path.clone(), Arc::new(Mutex::new(content)))
-        };
-        let now: BTreeMap<_, _> = self.now.iter().map(copy).collect();
-        Names { durable: now.clone(), now, unsynced: Vec::new(), folders: self.folders.clone() }
+    /// Returns the first file whose name ends with `suffix`.
+    pub(super) fn ending_with(&self, suffix: &str) -> Option<(&PathBuf, MutexGuard<'_, Content>)> {
+        let (path, file) = self.files().find(|(path, _)| path.to_string_lossy().ends_with(suffix))?;
+        Some((path, file.lock().expect("no holder panics")))
     }
 
-    /// Returns a copy of the files whose names begin with `prefix`, each as of its last sync.
-    pub(super) fn synced_part(&self, prefix: &str) -> Names {
+    /// Returns durable copies of the files whose names begin with `prefix`. `copy` makes the contents of each.
+    pub(super) fn copied(&self, prefix: &str, copy: fn(&Content) -> Content) -> Names {
         let is_meant = |path: &Path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix));
         let copy = |(path, file): (&PathBuf, &Inode)| {
-            (path.clone(), Arc::new(Mutex::new(file.lock().expect("no holder panics").as_synced())))
+            (path.clone(), Arc::new(Mutex::new(copy(&file.lock().expect("no holder panics")))))
         };
         let now: BTreeMap<_, _> = self.now.iter().filter(|(path, _)| is_meant(path)).map(copy).collect();
         Names { durable: now.clone(), now, unsynced: Vec::new(), folders: self.folders.clone() }

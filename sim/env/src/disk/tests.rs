@@ -162,11 +162,11 @@ fn offloaded_work_takes_the_time_of_its_syncs_and_stalls() {
         let file = Arc::new(mounted.create(&path("a")).unwrap());
         let twice = |file: Arc<Box<dyn File>>| move || (file.sync().unwrap(), file.sync().unwrap());
         let took = Instant::now();
-        mounted.offload(twice(file.clone())).await;
+        mounted.clone().offload(twice(file.clone())).await;
         assert_eq!(took.elapsed().as_millis(), 6);
         disk.stall_for(Duration::from_secs(2));
         let took = Instant::now();
-        mounted.offload(|| ()).await;
+        mounted.clone().offload(|| ()).await;
         assert_eq!(took.elapsed().as_secs(), 2);
         disk.arm_crash(1);
         let dead = mounted.offload(move || file.sync());
@@ -210,7 +210,7 @@ fn a_sync_waits_for_the_bandwidth() {
         disk.set_bandwidth(NonZeroU64::new(100_000));
         let (file, began) = (disk.mount().create(&path("a")).unwrap(), Instant::now());
         file.write_at(0, &[1; 200_000]).unwrap();
-        disk.offload(|| ()).await;
+        disk.clone().offload(|| ()).await;
         assert!(began.elapsed() < Duration::from_millis(10));
         disk.offload(move || file.sync()).await.unwrap();
         assert!((2000..2010).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
