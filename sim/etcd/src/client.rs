@@ -124,7 +124,7 @@ impl Client {
         Ok(self.call::<DeleteRangeResponse>("KV/DeleteRange", &delete).await?.deleted)
     }
 
-    /// Reads a range without filters, in the order of its keys.
+    /// Reads a range.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let asked_at = self.world.state().oracle.revision();
         let response = self.ask("KV/Range", &request).await?.only().await?;

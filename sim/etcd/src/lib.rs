@@ -6,6 +6,7 @@
 
 mod client;
 mod cluster;
+pub mod model;
 mod node;
 mod oracle;
 mod rows;

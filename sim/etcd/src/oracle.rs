@@ -9,7 +9,7 @@ use matrixkv_etcd::{
     rows::{self, Head, LogRow, encode_key_row_value},
 };
 
-use crate::rows::Rows;
+use crate::{model, rows::Rows};
 
 /// Tolerance for lease deadlines, because the layer measures time in whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
@@ -96,21 +96,14 @@ impl Oracle {
         }
     }
 
-    /// Checks the response to an unfiltered, ascending range request that was sent at revision `asked_at`.
+    /// Checks the response to a range request that was sent at revision `asked_at`.
     pub fn judge_range(&mut self, request: &RangeRequest, response: &RangeResponse, asked_at: i64) {
         let header = response.header.as_ref().map_or(0, |header| header.revision);
         let revision = if request.revision > 0 { request.revision } else { header };
-        let is_inside = |key: &&Bytes| **key == request.key || **key < request.range_end;
-        let keys = self.keys.range(request.key.clone()..).map(|(key, _)| key).take_while(is_inside);
-        let mut expected = Vec::from_iter(keys.filter_map(|key| self.key_at(key, revision).cloned()));
-        let count = expected.len() as i64;
-        if request.limit > 0 {
-            expected.truncate(request.limit as usize);
-        }
-        if header < asked_at || response.kvs != expected || response.count != count {
-            self.fail(format!(
-                "{request:?} after revision {asked_at} gets {response:?}, and not {count}: {expected:?}"
-            ));
+        let keys = self.keys.keys().filter_map(|key| Some((key.clone(), self.key_at(key, revision)?.clone())));
+        let expected = RangeResponse { header: response.header.clone(), ..model::range(&keys.collect(), request) };
+        if header < asked_at || *response != expected {
+            self.fail(format!("{request:?} after revision {asked_at} gets {response:?}, and not {expected:?}"));
         }
     }
 

@@ -12,8 +12,7 @@ use matrixkv::etcd_layer::{
     Code, Status,
     proto::{Event, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse},
 };
-
-use super::model::Keys;
+use matrixkv_etcd_sim::model::Keys;
 
 /// A handle to the history of all clients. Clones share the same history.
 #[derive(Clone, Default)]

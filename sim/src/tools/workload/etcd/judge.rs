@@ -9,13 +9,13 @@ use std::{
 };
 
 use matrixkv::etcd_layer::proto::{Event, RangeRequest, TxnResponse, WatchCreateRequest};
+use matrixkv_etcd_sim::model::{self, Keys};
 
 use super::{
     history::{
         Call, History, KeyState, Leadership, Lease, Restore, Revision, Watch, is_unknown, revision_of,
         revision_of_event,
     },
-    model::{self, Keys},
     requests::all_keys,
 };
 use crate::{

@@ -9,7 +9,6 @@ mod faults;
 mod history;
 mod holder;
 mod judge;
-mod model;
 mod racer;
 mod requests;
 mod tools;

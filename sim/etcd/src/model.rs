@@ -1,9 +1,10 @@
-//! A sequential model of etcd's keys. It shares only the message types with the product's etcd layer.
+//! A sequential model of etcd's keys. It shares only the message types with the product's etcd layer. Both this crate's
+//! oracle and the workload that runs in whole clusters compare responses with it.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
 use bytes::Bytes;
-use matrixkv::etcd_layer::proto::{
+use matrixkv_etcd::proto::{
     COMPARE_RESULTS, COMPARE_TARGETS, Compare, DELETE, DeleteRangeRequest, DeleteRangeResponse, Event, KeyValue, PUT,
     PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseOp, SORT_ORDERS, SORT_TARGETS, TxnRequest,
     TxnResponse,
@@ -106,7 +107,8 @@ impl Execution<'_> {
     }
 }
 
-fn range(keys: &Keys, request: &RangeRequest) -> RangeResponse {
+/// Returns the response to `request`, without its header. `keys` must be those of the revision that it reads.
+pub fn range(keys: &Keys, request: &RangeRequest) -> RangeResponse {
     let mut kvs: Vec<_> = select(keys, &request.key, &request.range_end).cloned().collect();
     let count = kvs.len() as i64;
     let is_between = |revision, min, max| revision >= min && (max == 0 || revision <= max);
