@@ -5,7 +5,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use axum_core::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_channel::mpsc;
-use futures_util::{FutureExt, StreamExt, future::AbortHandle};
+use futures_util::{FutureExt, StreamExt};
 use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
 use matrixkv_base::types::KeyRange;
@@ -44,14 +44,6 @@ pub struct Stream {
 /// A user with full access to the keyspace of the same name.
 struct User(&'static str);
 
-struct AbortOnDrop(AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 fn frame(message: &impl Message) -> Bytes {
     [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat().into()
 }
@@ -86,9 +78,7 @@ impl Client {
         let open = || Arc::new(Connection::new(layer, Box::new(User(self.keyspace))));
         let connection = self.connection.clone().unwrap_or_else(open);
         let response = connection.respond(request.body(body).expect("the head is valid"));
-        let (response, handle) = futures_util::future::abortable(response);
-        let _abort = AbortOnDrop(handle);
-        let response = process.spawn(response).await.ok().and_then(Result::ok).ok_or_else(broken)?;
+        let response = process.spawn(response).cancel_on_drop().await.ok_or_else(broken)?;
         failure(response.headers()).map_or(Ok(response.into_body()), Err)
     }
 

@@ -174,20 +174,14 @@ impl Host for Node {
 }
 
 impl Node {
-    /// Reads the first page of `range`, within one shard, and brings this node's replica of that shard up to date.
-    async fn page(
-        &self,
-        range: KeyRange,
-        detail: ScanDetail,
-        rows_max: usize,
-        bytes_max: usize,
-    ) -> Result<RowPage, Error> {
-        let access = Access { node: self.place, kind: Kind::Read, keys: vec![range.start.clone().into()] };
+    /// Reads the first page of `scan`, within one shard, and brings this node's replica of that shard up to date.
+    async fn page(&self, scan: Scan) -> Result<RowPage, Error> {
+        let access = Access { node: self.place, kind: Kind::Read, keys: vec![scan.range.start.clone().into()] };
         let began = self.now();
         let world = self.world.clone();
         let read = async move {
             let rows = &world.state().rows;
-            Ok((rows.page(&range, detail, rows_max, bytes_max, rows.now()), rows.shard_of(&range.start), rows.now()))
+            Ok((rows.page(&scan, rows.now()), rows.shard_of(&scan.range.start), rows.now()))
         };
         let (page, shard, moment) = self.world.carry(access, self.world.config.limits.request_deadline, read).await?;
         let replicas = &mut self.world.state().nodes[self.place].replicas;
@@ -197,36 +191,21 @@ impl Node {
         Ok(page)
     }
 
-    /// Reads a page like [`Self::page`], but from this node's replica if that is recent enough. The replica usually
-    /// lags as far as `recency` allows.
-    async fn recent_page(
-        &self,
-        range: KeyRange,
-        scan: &Scan,
-        recency: StalenessBound,
-    ) -> Result<StaleRead<RowPage>, Error> {
-        let local = {
-            let state = &mut *self.world.state();
-            let shard = state.rows.shard_of(&range.start);
-            let replica = state.nodes[self.place].replicas.get_mut(&(shard.start, shard.end));
-            replica.filter(|replica| replica.confirmed > recency.last_read_required_after).map(|replica| {
-                if state.rng.chance(0.2) {
-                    replica.moment = state.rng.between(replica.moment, state.rows.now());
-                }
-                (state.rows.page(&range, scan.detail, scan.rows_max, scan.bytes_max, replica.moment), replica.confirmed)
-            })
-        };
-        let Some((rows, as_of)) = local else {
-            return Ok(StaleRead {
-                rows: self.page(range, scan.detail, scan.rows_max, scan.bytes_max).await?,
-                as_of: None,
-            });
-        };
-        if as_of <= recency.background_refresh_cutoff_at {
-            let node = self.clone();
-            madsim::task::spawn(async move { node.page(range, ScanDetail::Keys, 1, 1).await });
+    /// Reads a page from this node's replica, or returns `None` if that is not recent enough. The replica usually lags
+    /// as far as `recency` allows.
+    fn local_page(&self, scan: &Scan, recency: StalenessBound) -> Option<StaleRead<RowPage>> {
+        let state = &mut *self.world.state();
+        let shard = state.rows.shard_of(&scan.range.start);
+        let replica = state.nodes[self.place].replicas.get_mut(&(shard.start, shard.end));
+        let replica = replica.filter(|replica| replica.confirmed > recency.last_read_required_after)?;
+        if state.rng.chance(0.2) {
+            replica.moment = state.rng.between(replica.moment, state.rows.now());
         }
-        Ok(StaleRead { rows, as_of: Some(as_of) })
+        if replica.confirmed <= recency.background_refresh_cutoff_at {
+            let (node, refresh) = (self.clone(), Scan { rows_max: 1, ..scan.clone() });
+            madsim::task::spawn(async move { node.page(refresh).await });
+        }
+        Some(StaleRead { rows: state.rows.page(scan, replica.moment), as_of: Some(replica.confirmed) })
     }
 
     /// Scans across shards until the range or a limit of the scan is exhausted.
@@ -234,12 +213,9 @@ impl Node {
         let mut rows = Vec::new();
         let mut as_of = None;
         loop {
-            let range = rest.range.clone();
-            let page = match recency {
-                Some(recency) => self.recent_page(range, &rest, recency).await?,
-                None => {
-                    StaleRead { rows: self.page(range, rest.detail, rest.rows_max, rest.bytes_max).await?, as_of: None }
-                }
+            let page = match recency.and_then(|recency| self.local_page(&rest, recency)) {
+                Some(page) => page,
+                None => StaleRead { rows: self.page(rest.clone()).await?, as_of: None },
             };
             as_of = as_of.into_iter().chain(page.as_of).min();
             let (more, next) = page.rows;
@@ -252,27 +228,17 @@ impl Node {
             }
         }
     }
+}
 
-    async fn all(
-        &self,
-        range: KeyRange,
-        recency: Option<StalenessBound>,
-    ) -> Result<StaleRead<Vec<(Bytes, Bytes)>>, Error> {
-        let scan = Scan {
-            range,
-            detail: ScanDetail::Values,
-            rows_max: usize::MAX,
-            bytes_max: usize::MAX,
-            queue: ScanQueueChoice::Background,
-        };
-        let StaleRead { rows: (rows, _), as_of } = self.pages(scan, recency).await?;
-        Ok(StaleRead { rows, as_of })
-    }
+/// Returns a scan of all rows in `range`.
+fn whole(range: KeyRange) -> Scan {
+    let (rows_max, bytes_max) = (usize::MAX, usize::MAX);
+    Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueueChoice::Background }
 }
 
 impl Storage for Node {
     fn get(&self, key: Bytes) -> ResultFuture<'_, Option<Bytes>> {
-        async move { Ok(self.all(KeyRange::of_key(&key), None).await?.rows.pop().map(|(_, value)| value)) }.boxed()
+        async move { Ok(self.scan(whole(KeyRange::of_key(&key))).await?.0.pop().map(|(_, value)| value)) }.boxed()
     }
 
     fn scan(&self, scan: Scan) -> ResultFuture<'_, RowPage> {
@@ -281,7 +247,8 @@ impl Storage for Node {
 
     fn get_stale(&self, key: Bytes, recency: StalenessBound) -> ResultFuture<'_, StaleRead<Option<Bytes>>> {
         async move {
-            let StaleRead { mut rows, as_of } = self.all(KeyRange::of_key(&key), Some(recency)).await?;
+            let StaleRead { rows: (mut rows, _), as_of } =
+                self.scan_stale(whole(KeyRange::of_key(&key)), recency).await?;
             Ok(StaleRead { rows: rows.pop().map(|(_, value)| value), as_of })
         }
         .boxed()
@@ -292,11 +259,11 @@ impl Storage for Node {
     }
 
     fn size(&self, range: KeyRange) -> ResultFuture<'_, u64> {
-        async move { Ok(bytes_of(&self.all(range, None).await?.rows) as u64) }.boxed()
+        async move { Ok(bytes_of(&self.scan(whole(range)).await?.0) as u64) }.boxed()
     }
 
     fn count(&self, range: KeyRange) -> ResultFuture<'_, u64> {
-        async move { Ok(self.all(range, None).await?.rows.len() as u64) }.boxed()
+        async move { Ok(self.scan(whole(range)).await?.0.len() as u64) }.boxed()
     }
 
     fn transact(&self, program: Program, space: DiskSpacePolicy) -> ResultFuture<'_, ProgramResult> {

@@ -7,7 +7,7 @@ use matrixkv_base::{
     types::KeyRange,
     wire::{FoundValue, KeyEvaluationState, Program, ProgramResult, ScanDetail},
 };
-use matrixkv_etcd::RowPage;
+use matrixkv_etcd::{RowPage, Scan};
 
 /// A multi-version map of rows. Versions are identified by a *moment*: the number of transactions executed so far.
 #[derive(Default)]
@@ -53,24 +53,18 @@ impl Rows {
         keys.take_while(|key| range.contains(key)).filter_map(move |key| Some((key.clone(), self.get_at(key, moment)?)))
     }
 
-    /// Returns the first page of `range` as of `moment`, and the start key of the next page. A page ends at a shard
+    /// Returns the first page of `scan` as of `moment`, and the start key of the next page. A page ends at a shard
     /// boundary.
-    pub(crate) fn page(
-        &self,
-        range: &KeyRange,
-        detail: ScanDetail,
-        rows_max: usize,
-        bytes_max: usize,
-        moment: u64,
-    ) -> RowPage {
+    pub(crate) fn page(&self, scan: &Scan, moment: u64) -> RowPage {
+        let range = &scan.range;
         let inside = range.intersection(&self.shard_of(&range.start)).expect("a page has a first key");
         let mut rows = Vec::new();
         let mut bytes = 0;
         for (key, value) in self.scan(&inside, moment) {
-            if rows.len() >= rows_max || bytes >= bytes_max {
+            if rows.len() >= scan.rows_max || bytes >= scan.bytes_max {
                 return (rows, Some(key));
             }
-            let value = if detail == ScanDetail::Values { value } else { Bytes::new() };
+            let value = if scan.detail == ScanDetail::Values { value } else { Bytes::new() };
             bytes += key.len() + value.len();
             rows.push((key, value));
         }
