@@ -111,7 +111,12 @@ impl Caller {
         first: &impl Message,
     ) -> Result<(R, RequestSender, ResponseReceiver), Status> {
         let connection = self.connect().await?;
-        self.stream_on(&connection, method, first).await
+        let begin = async {
+            let (requests, mut responses) = connection.stream(method, first).await?;
+            let response = responses.next().await?.ok_or(Status::new(Code::UNKNOWN, "the stream has no response"))?;
+            Ok((response, requests, responses))
+        };
+        self.finish(begin).await
     }
 
     /// Makes a server-streaming call, and returns its first response.
@@ -126,21 +131,6 @@ impl Caller {
             responses.next().await?.ok_or(Status::new(Code::UNKNOWN, "the stream has no response"))
         };
         self.finish(first).await
-    }
-
-    /// As [`Self::stream`], on a given connection.
-    pub async fn stream_on<R: Message + Default>(
-        &mut self,
-        connection: &Connection,
-        method: &str,
-        first: &impl Message,
-    ) -> Result<(R, RequestSender, ResponseReceiver), Status> {
-        let begin = async {
-            let (requests, mut responses) = connection.stream(method, first).await?;
-            let response = responses.next().await?.ok_or(Status::new(Code::UNKNOWN, "the stream has no response"))?;
-            Ok((response, requests, responses))
-        };
-        self.finish(begin).await
     }
 
     pub async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Status> {

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::{
     Etcd,
     caller::Caller,
-    holder::Held,
+    holder,
     requests::{KEYS, key},
 };
 use crate::{
@@ -120,7 +120,7 @@ async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
         observer.model().shards.node_of(shard.id, peer.replica)
     });
     let held = match node.filter(|_| world.knobs().get::<Etcd>().races_leases) {
-        Some(node) => Held::through(caller, node).await,
+        Some(node) => holder::hold_through(caller, node).await,
         None => None,
     };
     let election = world.knobs().election_timeout();
@@ -138,9 +138,9 @@ async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
     };
     // Send a keep-alive that waits at the paused node. If the old sequencer confirmed it, its successor would not know
     // of the renewal.
-    let renew = held.map(async |held| {
+    let renew = held.map(async |(lease, stream)| {
         world.sleep_until(until - world.knobs().latency_max() * 2).await;
-        held.renew(caller).await;
+        holder::keep_alive(caller, lease, &mut Some(stream)).await;
     });
     join(resume, OptionFuture::from(renew)).await;
 }

@@ -24,6 +24,9 @@ use crate::knobs::{millis, pick};
 /// Lease TTLs in seconds. The short ones expire within a run, and the long one outlasts a change of sequencer.
 const TTLS: [i64; 4] = [2, 2, 3, 8];
 
+/// An open stream of keep-alives.
+type KeepAlives = (RequestSender, ResponseReceiver);
+
 /// Holds leases until `end_at`.
 pub async fn hold_until(mut caller: Caller, end_at: Duration) {
     let mut rival = Caller::new(&caller.world, &caller.history, format!("rival of {}", caller.name));
@@ -75,27 +78,16 @@ async fn attach(caller: &mut Caller, prefix: &str, id: i64) {
     }
 }
 
-/// A lease with a key, and a stream of keep-alives to one node.
-pub struct Held {
-    id: i64,
-    stream: Option<(RequestSender, ResponseReceiver)>,
-}
-
-impl Held {
-    /// Takes a short lease, and opens a keep-alive stream to `node`. The lease expires before a later failover could
-    /// renew it.
-    pub async fn through(caller: &mut Caller, node: usize) -> Option<Held> {
-        let (id, _) = grant(caller, TTLS[0]).await?;
-        attach(caller, "lease", id).await;
-        let connection = caller.connect_to(node).await.ok()?;
-        let renewed = caller.stream_on::<LeaseResponse>(&connection, "Lease/LeaseKeepAlive", &LeaseId { id }).await;
-        renewed.ok().map(|(_, requests, responses)| Held { id, stream: Some((requests, responses)) })
-    }
-
-    /// Renews the lease once, and abandons it.
-    pub async fn renew(mut self, caller: &mut Caller) {
-        keep_alive(caller, self.id, &mut self.stream).await;
-    }
+/// Takes a short lease, and opens a keep-alive stream to `node`. The lease expires before a later failover could renew
+/// it.
+pub async fn hold_through(caller: &mut Caller, node: usize) -> Option<(i64, KeepAlives)> {
+    let (id, _) = grant(caller, TTLS[0]).await?;
+    attach(caller, "lease", id).await;
+    let mut stream = None;
+    (caller.node, caller.is_pinned) = (node, true);
+    keep_alive(caller, id, &mut stream).await;
+    caller.is_pinned = false;
+    Some((id, stream?))
 }
 
 /// Requests a lease, and returns its id and TTL.
@@ -133,7 +125,7 @@ async fn time_to_live(caller: &mut Caller, id: i64, granted: Duration) {
 }
 
 /// Sends a keep-alive, usually on the `stream` of the previous one. Returns false if the lease has ended.
-async fn keep_alive(caller: &mut Caller, id: i64, stream: &mut Option<(RequestSender, ResponseReceiver)>) -> bool {
+pub async fn keep_alive(caller: &mut Caller, id: i64, stream: &mut Option<KeepAlives>) -> bool {
     let sent = caller.world.now();
     let renewed = match stream.take().filter(|_| caller.rng.chance(0.7)) {
         Some((requests, mut responses)) => {
