@@ -4,17 +4,17 @@
 use bytes::Bytes;
 use madsim::time::timeout;
 use matrixkv::etcd_layer::{
-    Message,
+    Message, Status,
     proto::{
         CampaignResponse, DeleteRangeRequest, HeaderResponse, KeyValue, LeaderKey, LeaderResponse, LockRequest,
-        LockResponse, ProclaimRequest, PutRequest, RequestOp, UnlockRequest,
+        LockResponse, ProclaimRequest, PutRequest, RequestOp, TxnRequest, UnlockRequest,
     },
 };
 
 use super::{
     Etcd,
     caller::Caller,
-    history::{KeyState, Leadership, revision_of},
+    history::{Call, KeyState, Observation, revision_of},
 };
 use crate::knobs::millis;
 
@@ -60,7 +60,10 @@ pub async fn lock(caller: &mut Caller, name: &str, lease: i64) -> Option<Bytes> 
     if key != own {
         caller.note_wrong(format!("the key {key:?} to {request:?}"));
     }
-    leads(caller, Leadership { name: request.name, key: own, revision: revision_of(&header), newest });
+    leads(
+        caller,
+        Observation { key: own, state: KeyState::Leads(request.name), revision: revision_of(&header), newest },
+    );
     Some(key)
 }
 
@@ -84,8 +87,9 @@ pub async fn unlock(caller: &mut Caller, key: Bytes) {
 async fn change(caller: &mut Caller, method: &str, request: &impl Message, key: &Bytes, value: Option<Bytes>) {
     let newest = caller.history.lock().newest;
     if let Ok(HeaderResponse { header }) = caller.call(method, request).await {
-        let state = KeyState { key: key.clone(), value, revision: revision_of(&header), newest };
-        caller.history.lock().key_states.push(state);
+        let seen =
+            Observation { key: key.clone(), state: KeyState::Has(value), revision: revision_of(&header), newest };
+        caller.history.lock().observations.push(seen);
     }
 }
 
@@ -99,7 +103,10 @@ async fn campaign(caller: &mut Caller, lease: i64) -> Option<LeaderKey> {
     if leader.as_ref().is_none_or(|leader| leader.key != own || leader.lease != lease) {
         caller.note_wrong(format!("{leader:?} to {request:?}"));
     }
-    leads(caller, Leadership { name: request.name, key: own, revision: revision_of(&header), newest });
+    leads(
+        caller,
+        Observation { key: own, state: KeyState::Leads(request.name), revision: revision_of(&header), newest },
+    );
     leader
 }
 
@@ -114,8 +121,9 @@ async fn observe(caller: &mut Caller) {
     if let Ok(LeaderResponse { header, kv }) = response {
         let KeyValue { key, value, .. } = kv.unwrap_or_default();
         let revision = revision_of(&header);
-        caller.history.lock().key_states.push(KeyState { key: key.clone(), value: Some(value), revision, newest });
-        leads(caller, Leadership { name: request.name, key, revision, newest });
+        let seen = |state| Observation { key: key.clone(), state, revision, newest };
+        caller.history.lock().observations.push(seen(KeyState::Has(Some(value))));
+        leads(caller, seen(KeyState::Leads(request.name)));
     }
 }
 
@@ -129,20 +137,16 @@ fn enqueue(caller: &Caller, name: &str, lease: i64, value: Bytes) -> (LockReques
     (LockRequest { name: name.to_owned().into(), lease, value }, key)
 }
 
-fn leads(caller: &Caller, leadership: Leadership) {
+fn leads(caller: &Caller, seen: Observation) {
     caller.world.record().count("etcd leaderships", 1);
     let mut history = caller.history.lock();
-    history.hear(leadership.revision);
-    history.leaderships.push(leadership);
+    history.hear(seen.revision);
+    history.observations.push(seen);
 }
 
 fn may_put(caller: &Caller, key: &Bytes, lease: i64, value: Bytes) {
     let put = PutRequest { key: key.clone(), lease, value, ..PutRequest::default() };
-    caller.history.lock().may_write(
-        RequestOp { request_put: Some(put), ..RequestOp::default() },
-        caller.world.now(),
-        0,
-    );
+    may_write(caller, RequestOp { request_put: Some(put), ..RequestOp::default() }, 0);
 }
 
 fn may_delete(caller: &Caller, key: &Bytes) {
@@ -152,6 +156,11 @@ fn may_delete(caller: &Caller, key: &Bytes) {
 
 fn may_delete_after(caller: &Caller, key: &Bytes, newest: i64) {
     let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-    let op = RequestOp { request_delete_range: Some(delete), ..RequestOp::default() };
-    caller.history.lock().may_write(op, caller.world.now(), newest);
+    may_write(caller, RequestOp { request_delete_range: Some(delete), ..RequestOp::default() }, newest);
+}
+
+/// Records a write that a node may make on the client's behalf, at any time after revision `newest`.
+fn may_write(caller: &Caller, op: RequestOp, newest: i64) {
+    let (asked, request) = (caller.world.now(), TxnRequest { success: vec![op], ..TxnRequest::default() });
+    caller.history.lock().calls.push(Call { asked, newest, compacted: 0, request, outcome: Err(Status::TIMED_OUT) });
 }

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use matrixkv::etcd_layer::{
     Code, Status,
-    proto::{Event, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse},
+    proto::{Event, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse},
 };
 use matrixkv_etcd_sim::model::Keys;
 
@@ -39,8 +39,7 @@ pub struct History {
     pub compactions: Vec<(i64, Duration)>,
     /// The revisions that a node reported as compacted, each with the time of that response.
     pub called_compacted: Vec<(i64, Duration)>,
-    pub leaderships: Vec<Leadership>,
-    pub key_states: Vec<KeyState>,
+    pub observations: Vec<Observation>,
     pub restore: Option<Restore>,
     /// Whether a restore has started and has not succeeded.
     pub is_restore_open: bool,
@@ -64,23 +63,22 @@ pub struct Call {
     pub outcome: Result<TxnResponse, Status>,
 }
 
-/// A node's report that `key` is the oldest candidate for `name` at `revision`.
-pub struct Leadership {
-    pub name: Bytes,
+/// What a response of the Lock or Election service implies about `key` at `revision`.
+#[derive(Debug)]
+pub struct Observation {
     pub key: Bytes,
+    pub state: KeyState,
     pub revision: i64,
     /// [`History::newest`] when the request was sent.
     pub newest: i64,
 }
 
-/// A response of the Lock or Election service implies that `key` has `value` at `revision`, or is missing.
 #[derive(Debug)]
-pub struct KeyState {
-    pub key: Bytes,
-    pub value: Option<Bytes>,
-    pub revision: i64,
-    /// [`History::newest`] when the request was sent.
-    pub newest: i64,
+pub enum KeyState {
+    /// The key is the oldest candidate for the lock or election with this name.
+    Leads(Bytes),
+    /// The key has this value, or is missing.
+    Has(Option<Bytes>),
 }
 
 /// A restore that replaced the keyspace with a backup of one of the revisions `backed_up`, and continued at `revision`.
@@ -120,12 +118,6 @@ impl History {
     /// Records that a client has seen `revision`.
     pub fn hear(&mut self, revision: i64) {
         self.newest = self.newest.max(revision);
-    }
-
-    /// Records a write that a node may make on a client's behalf, at any time after revision `newest`.
-    pub fn may_write(&mut self, op: RequestOp, asked: Duration, newest: i64) {
-        let (request, outcome) = (TxnRequest { success: vec![op], ..TxnRequest::default() }, Err(Status::TIMED_OUT));
-        self.calls.push(Call { asked, newest, compacted: 0, request, outcome });
     }
 
     /// Records that a node reported the lease as not found.

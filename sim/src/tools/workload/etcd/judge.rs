@@ -13,7 +13,7 @@ use matrixkv_etcd_sim::model::{self, Keys};
 
 use super::{
     history::{
-        Call, History, KeyState, Leadership, Lease, Restore, Revision, Watch, is_unknown, revision_of,
+        Call, History, KeyState, Lease, Observation, Restore, Revision, Watch, is_unknown, revision_of,
         revision_of_event,
     },
     requests::all_keys,
@@ -37,8 +37,7 @@ pub fn judge(history: &History, clocks: &FastClocks, retention: Duration) -> Res
     history.leases.iter().try_for_each(|(id, lease)| judge.lease(*id, lease)).map_err(of(Invariant::Keys))?;
     history.calls.iter().try_for_each(|call| judge.call(call)).map_err(of(Invariant::Transactions))?;
     judge.causes()?;
-    history.leaderships.iter().try_for_each(|it| judge.leadership(it)).map_err(of(Invariant::Transactions))?;
-    history.key_states.iter().try_for_each(|it| judge.key_state(it)).map_err(of(Invariant::Transactions))?;
+    history.observations.iter().try_for_each(|it| judge.observation(it)).map_err(of(Invariant::Transactions))?;
     history.restore.iter().try_for_each(|restore| judge.restore(restore)).map_err(of(Invariant::Backup))?;
     judge.compactions().map_err(of(Invariant::Answer))?;
     history.wrong_answer.clone().map_or(Ok(()), Err).map_err(of(Invariant::Answer))
@@ -192,27 +191,21 @@ impl Judge<'_> {
         Err(format!("lease {id} has ended by {at}, and a request of {sent} has renewed it for {ttl}"))
     }
 
-    /// Checks that the reported leader is the oldest candidate.
-    fn leadership(&self, Leadership { name, key, revision, newest }: &Leadership) -> Result<(), String> {
-        let prefix = [&name[..], b"/"].concat();
-        let is_oldest = |keys: &Keys| {
-            let oldest = keys.values().filter(|kv| kv.key.starts_with(&prefix)).min_by_key(|kv| kv.create_revision);
-            oldest.is_some_and(|kv| kv.key == key)
+    /// Checks that a reported leader is the oldest candidate and has its current value, and that an acknowledged
+    /// unlock, proclamation or resignation took effect.
+    fn observation(&self, seen: &Observation) -> Result<(), String> {
+        let fits = |keys: &Keys| match &seen.state {
+            KeyState::Leads(name) => {
+                let prefix = [&name[..], b"/"].concat();
+                let oldest = keys.values().filter(|kv| kv.key.starts_with(&prefix)).min_by_key(|kv| kv.create_revision);
+                oldest.is_some_and(|kv| kv.key == seen.key)
+            }
+            KeyState::Has(value) => keys.get(&seen.key).map(|kv| &kv.value) == value.as_ref(),
         };
-        if revision >= newest && self.states.get(revision).is_none_or(is_oldest) {
+        if seen.revision >= seen.newest && self.states.get(&seen.revision).is_none_or(fits) {
             return Ok(());
         }
-        Err(format!("{key:?} is said to lead at revision {revision}, to a call after revision {newest}"))
-    }
-
-    /// Checks that an acknowledged unlock, proclamation or resignation took effect, and that the leader's value is
-    /// current.
-    fn key_state(&self, state: &KeyState) -> Result<(), String> {
-        let fits = |keys: &Keys| keys.get(&state.key).map(|kv| &kv.value) == state.value.as_ref();
-        if state.revision >= state.newest && self.states.get(&state.revision).is_none_or(fits) {
-            return Ok(());
-        }
-        Err(format!("the log contradicts a response about a lock or an election: {state:?}"))
+        Err(format!("the log contradicts a response about a lock or an election: {seen:?}"))
     }
 
     /// Checks that the restored keys equal those of a single revision that the backup may have captured.
