@@ -6,9 +6,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    mem::ManuallyDrop,
     ptr::NonNull,
-    sync::mpsc,
 };
 
 use corosensei::{Coroutine, CoroutineResult, Yielder, stack::DefaultStack};
@@ -16,13 +14,7 @@ use corosensei::{Coroutine, CoroutineResult, Yielder, stack::DefaultStack};
 /// The stack size of a coroutine. Only the pages that are used take memory.
 const STACK_BYTES: usize = 8 << 20;
 
-/// A paused coroutine. If madsim never drops its task, it is leaked too, because its destructors need the runtime.
-type Paused = ManuallyDrop<Coroutine<(), (), ()>>;
-
 thread_local! {
-    /// The paused coroutines. A future must be `Send` and a coroutine is not, so [`Pausing`] holds only an index into
-    /// this list.
-    static PAUSED: RefCell<Vec<Option<Paused>>> = const { RefCell::new(Vec::new()) };
     /// Stacks kept for reuse, since allocating one costs several system calls.
     static STACKS: RefCell<Vec<DefaultStack>> = const { RefCell::new(Vec::new()) };
     /// The yielder of the running coroutine, or `None` outside of one.
@@ -49,26 +41,34 @@ impl Drop for Running {
     }
 }
 
-/// Work that may pause. It must stay on the thread that created it.
-pub(super) struct Pausing<T> {
-    /// The index in [`PAUSED`], or `None` once the work has finished.
-    place: Option<usize>,
-    result: mpsc::Receiver<T>,
-}
+/// Work that may pause, or `None` once it has finished. It cannot leave the thread that created it.
+pub(super) struct Pausing<T>(Option<Coroutine<(), (), T>>);
 
 impl<T: 'static> Pausing<T> {
-    /// Wraps `work`, which does not start until [`Self::resume`] is called.
-    pub fn new(work: impl FnOnce() -> T + 'static) -> Self {
-        let (sender, result) = mpsc::sync_channel(1);
-        Pausing { place: Some(keep(coroutine(Box::new(move || drop(sender.send(work())))))), result }
+    /// Wraps `work`, which does not start until [`Self::resume`] is called. It is boxed, because corosensei limits the
+    /// size of a coroutine's closure.
+    pub fn new(work: Box<dyn FnOnce() -> T>) -> Self {
+        let stack = STACKS.with_borrow_mut(Vec::pop);
+        let stack = stack.unwrap_or_else(|| DefaultStack::new(STACK_BYTES).expect("the system has memory for a stack"));
+        Pausing(Some(Coroutine::with_stack(stack, move |yielder, ()| {
+            RUNNING.set(Some(NonNull::from(yielder)));
+            let _running = Running;
+            work()
+        })))
     }
 }
 
 impl<T> Pausing<T> {
     /// Runs the work up to its next pause. Returns its result if it has finished.
     pub fn resume(&mut self) -> Option<T> {
-        self.place = resume(self.place.take().expect("it has not ended"));
-        self.place.is_none().then(|| self.result.try_recv().expect("work that ends has a result"))
+        let mut coroutine = self.0.take().expect("it has not ended");
+        assert!(RUNNING.get().is_none(), "blocking work does not wait for other work");
+        let CoroutineResult::Return(value) = coroutine.resume(()) else {
+            self.0 = Some(coroutine);
+            return None;
+        };
+        STACKS.with_borrow_mut(|stacks| stacks.push(coroutine.into_stack()));
+        Some(value)
     }
 }
 
@@ -76,42 +76,8 @@ impl<T> Pausing<T> {
 /// its disk rejects the remaining operations.
 impl<T> Drop for Pausing<T> {
     fn drop(&mut self) {
-        while self.place.is_some() {
+        while self.0.is_some() {
             self.resume();
-        }
-    }
-}
-
-fn coroutine(work: Box<dyn FnOnce()>) -> Coroutine<(), (), ()> {
-    let stack = STACKS.with_borrow_mut(Vec::pop);
-    let stack = stack.unwrap_or_else(|| DefaultStack::new(STACK_BYTES).expect("the system has memory for a stack"));
-    Coroutine::with_stack(stack, move |yielder, ()| {
-        RUNNING.set(Some(NonNull::from(yielder)));
-        let _running = Running;
-        work();
-    })
-}
-
-/// Stores the coroutine in [`PAUSED`], and returns its index.
-fn keep(coroutine: Coroutine<(), (), ()>) -> usize {
-    PAUSED.with_borrow_mut(|paused| {
-        let place = paused.iter().position(Option::is_none).unwrap_or(paused.len());
-        paused.resize_with(paused.len().max(place + 1), || None);
-        paused[place] = Some(ManuallyDrop::new(coroutine));
-        place
-    })
-}
-
-/// Resumes the coroutine at index `place`. Returns its new index, or `None` if it has finished.
-fn resume(place: usize) -> Option<usize> {
-    assert!(RUNNING.get().is_none(), "blocking work does not wait for other work");
-    let paused = PAUSED.with_borrow_mut(|paused| paused[place].take());
-    let mut coroutine = ManuallyDrop::into_inner(paused.expect("it stays on its thread"));
-    match coroutine.resume(()) {
-        CoroutineResult::Yield(()) => Some(keep(coroutine)),
-        CoroutineResult::Return(()) => {
-            STACKS.with_borrow_mut(|stacks| stacks.push(coroutine.into_stack()));
-            None
         }
     }
 }
@@ -126,11 +92,11 @@ mod tests {
     fn work_is_seen_half_done_and_ends_even_if_it_is_dropped() {
         let steps = Rc::new(Cell::new(0));
         let work = |steps: Rc<Cell<u32>>| {
-            Pausing::new(move || {
+            Pausing::new(Box::new(move || {
                 steps.set(steps.get() + 1);
                 pause();
                 steps.replace(steps.get() + 10)
-            })
+            }))
         };
         let (mut first, mut second) = (work(steps.clone()), work(steps.clone()));
         assert_eq!((first.resume(), second.resume()), (None, None));

@@ -458,7 +458,7 @@ impl SimDisk {
     async fn interleaved<T: Send + 'static>(&self, work: Box<dyn FnOnce() -> T + Send>) -> T {
         let (disk, (sender, result)) = (self.clone(), tokio::sync::oneshot::channel());
         // Use a separate task, because a real thread keeps running while its caller waits for something else.
-        madsim::task::spawn(async move {
+        madsim::task::spawn_local(async move {
             // Declare the guard first so that it is dropped last: dropped work must finish before the next work begins.
             let _worker = disk.worker.lock().await;
             let mut work = Pausing::new(work);
