@@ -4,11 +4,13 @@
 //! Limits of the model: a machine has one core, which Store and Prophet share. Parsing, encoding and scripts are free.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use matrixkv::env::CpuWorkAmount;
+
+use crate::lock;
 
 /// The cost of a turn, and of each input, byte and scanned row in it. These approximate a real server core.
 const TURN_NANOS: u64 = 10_000;
@@ -30,18 +32,14 @@ struct State {
 }
 
 impl Cpu {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     /// Makes work take `slowdown` times as long as on a real server core. With 0, work takes no time.
     pub fn set_slowdown(&self, slowdown: u32) {
-        self.state().slowdown = slowdown;
+        lock(&self.0).slowdown = slowdown;
     }
 
     /// Returns the total CPU time used so far.
     pub fn used(&self) -> Duration {
-        Duration::from_nanos(self.state().used)
+        Duration::from_nanos(lock(&self.0).used)
     }
 
     /// Queues `work` at `now`, and returns the time until it finishes.
@@ -50,7 +48,7 @@ impl Cpu {
         now: u64,
         CpuWorkAmount { processed_message_count: inputs, processed_bytes: bytes, rows_scanned }: CpuWorkAmount,
     ) -> Duration {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let nanos = TURN_NANOS + inputs * INPUT_NANOS + bytes * BYTE_NANOS + rows_scanned * ROW_NANOS;
         let nanos = nanos * u64::from(state.slowdown);
         state.used += nanos;

@@ -21,6 +21,8 @@ pub mod recording;
 mod time;
 mod trace;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 use madsim::runtime::Runtime;
 use matrixkv::types::Rng;
 use xxhash_rust::xxh3::Xxh3;
@@ -40,6 +42,11 @@ fn rng_for(seed: u64, name: &str, numbers: &[u64]) -> Rng {
     hash.update(name.as_bytes());
     numbers.iter().for_each(|number| hash.update(&number.to_le_bytes()));
     Rng::new(hash.digest())
+}
+
+/// Locks `mutex` and ignores poisoning, so that the trace stays readable and destructors still work after a node panics.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The stack size of a run's thread.

@@ -7,14 +7,16 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex,
         atomic::{AtomicI64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use madsim::time::{Instant, Sleep, TimeHandle, sleep};
+use madsim::time::{Instant, TimeHandle, sleep};
 use matrixkv::types::{self, Rng};
+
+use crate::lock;
 
 /// The true Unix time at which a run begins, in the year 2026.
 const EPOCH: Duration = Duration::from_secs(1_780_000_000);
@@ -38,12 +40,8 @@ pub fn now() -> Option<u64> {
 
 /// Sleeps for `duration` with nanosecond precision. madsim's own sleep lasts at least a millisecond.
 pub fn pause(duration: Duration) -> impl Future<Output = ()> + Send + 'static {
-    until(Instant::now() + duration)
-}
-
-fn until(deadline: Instant) -> impl Future<Output = ()> + Send + 'static {
-    let mut timer: std::pin::Pin<Box<Sleep>> = Box::pin(sleep(Duration::ZERO));
-    timer.as_mut().reset(deadline);
+    let mut timer = Box::pin(sleep(Duration::ZERO));
+    timer.as_mut().reset(Instant::now() + duration);
     timer
 }
 
@@ -67,18 +65,14 @@ impl Clock {
         Self(Arc::new(Mutex::new(State { shown, at: now, drift: 0 })))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     /// Returns the clock's reading at the true time `now`.
     pub fn show(&self, now: u64) -> types::Instant {
-        types::Instant(self.state().show(now))
+        types::Instant(lock(&self.0).show(now))
     }
 
     /// Converts a duration on this clock into true time, at the current drift. Returns `None` if the clock is stopped.
     pub fn true_duration(&self, shown: Duration) -> Option<Duration> {
-        let drift = self.state().drift;
+        let drift = lock(&self.0).drift;
         let nanos = shown.as_nanos().min(u64::MAX as u128) as i128;
         (drift > -MILLION)
             .then(|| Duration::from_nanos(((nanos * MILLION + MILLION + drift - 1) / (MILLION + drift)) as u64))
@@ -103,13 +97,13 @@ impl Clock {
     /// Makes the clock run fast by `millionths` parts per million from `now` on, or slow if the value is negative.
     pub fn set_drift(&self, now: u64, millionths: i32) {
         assert!(millionths >= -1_000_000, "a clock never runs backwards");
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         *state = State { shown: state.show(now), at: now, drift: millionths.into() };
     }
 
     /// Advances the clock instantly.
     pub fn jump(&self, by: Duration) {
-        self.state().shown += by.as_nanos() as u64;
+        lock(&self.0).shown += by.as_nanos() as u64;
     }
 }
 

@@ -10,13 +10,13 @@
 use std::{
     fmt::{self, Display},
     hash::Hash,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
 };
 
 use matrixkv::types::TraceEvent;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::recording::Recording;
+use super::{lock, recording::Recording};
 
 /// The maximum count of numbers in one entry.
 const NUMBERS_MAX: usize = 4;
@@ -61,37 +61,32 @@ impl Trace {
 
     /// Enables the recording.
     pub fn with_recording(self) -> Self {
-        self.inner().recording = Some(Recording::default());
+        lock(&self.0).recording = Some(Recording::default());
         self
     }
 
     /// Applies `update` to the recording, if one is active.
     pub fn recording(&self, update: impl FnOnce(&mut Recording)) {
-        if let Some(recording) = self.inner().active_recording() {
+        if let Some(recording) = lock(&self.0).active_recording() {
             update(recording);
         }
     }
 
     /// Ends the recording and returns it.
     pub fn take_recording(&self) -> Option<Recording> {
-        self.inner().recording.take()
+        lock(&self.0).recording.take()
     }
 
     /// Stops adding to the recording, because a page can show only one cluster.
     pub fn end_recording(&self) {
-        self.inner().has_recording_ended = true;
-    }
-
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        // Ignore poisoning, so that the trace leading up to a node's panic stays readable.
-        self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        lock(&self.0).has_recording_ended = true;
     }
 
     /// Records an event of `kind` on `node` at `now`, in true nanoseconds. Formats `what` immediately, so use it only
     /// for rare events.
     pub fn record(&self, now: u64, node: usize, kind: &'static str, what: impl Display) {
         let text = what.to_string();
-        let mut inner = self.inner();
+        let mut inner = lock(&self.0);
         inner.hash.update(text.as_bytes());
         inner.push(now, node, kind, What::Text(kind, text));
     }
@@ -102,7 +97,7 @@ impl Trace {
         const { assert!(N <= NUMBERS_MAX) };
         let mut all = [0; NUMBERS_MAX];
         all[..N].copy_from_slice(&numbers);
-        let mut inner = self.inner();
+        let mut inner = lock(&self.0);
         for number in numbers {
             inner.hash.update(&number.to_le_bytes());
         }
@@ -111,7 +106,7 @@ impl Trace {
 
     /// Records a trace event that a state machine on `node` reported at `now`.
     pub fn fact(&self, now: u64, node: usize, fact: &TraceEvent) {
-        let mut inner = self.inner();
+        let mut inner = lock(&self.0);
         fact.hash(&mut inner.hash);
         if let Some(recording) = inner.active_recording().filter(|_| !fact.is_per_request()) {
             recording.fact(now, node, fact);
@@ -121,22 +116,22 @@ impl Trace {
 
     /// Returns the hash of all entries so far.
     pub fn hash(&self) -> u64 {
-        self.inner().hash.digest()
+        lock(&self.0).hash.digest()
     }
 
     /// Returns the time of the last entry, in true nanoseconds.
     pub fn last_at(&self) -> u64 {
-        self.inner().entries.last().map_or(0, |entry| entry.at)
+        lock(&self.0).entries.last().map_or(0, |entry| entry.at)
     }
 
     /// Returns the last entry as text.
     pub fn last_entry(&self) -> Option<String> {
-        self.inner().entries.last().map(Entry::to_string)
+        lock(&self.0).entries.last().map(Entry::to_string)
     }
 
     /// Returns all retained entries, one per line.
     pub fn text(&self) -> String {
-        self.inner().entries.iter().map(|entry| format!("{entry}\n")).collect()
+        lock(&self.0).entries.iter().map(|entry| format!("{entry}\n")).collect()
     }
 }
 

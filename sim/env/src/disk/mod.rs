@@ -45,7 +45,7 @@ use self::{
     machine::{CAPACITY, Countdown, Machine, Operation},
     names::Names,
 };
-use super::{Trace, rng_for, time};
+use super::{Trace, lock, rng_for, time};
 
 /// For this long after a stall has ended, it is still accepted as the cause of a node's behaviour.
 const MOMENT: Duration = Duration::from_secs(1);
@@ -119,7 +119,7 @@ impl SimDisk {
     }
 
     fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        lock(&self.machine)
     }
 
     /// Locks and returns the disk's state. Fails if this handle's process is dead.

@@ -25,7 +25,7 @@ use std::{
     future::poll_fn,
     num::NonZeroU64,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, Weak},
+    sync::{Arc, Mutex, Weak},
     task::{Context, Poll},
     time::Duration,
 };
@@ -44,7 +44,7 @@ use self::{
     fabric::{Event, Fabric},
     names::NameServers,
 };
-use super::{Clock, Trace, WallClock, recording::NodeState};
+use super::{Clock, Trace, WallClock, lock, recording::NodeState};
 
 /// How a node dies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,14 +76,14 @@ impl Net {
 
     /// Frees all that the network holds. Nothing may use it afterwards.
     pub fn release(&self) {
-        let old = std::mem::replace(&mut *self.0.fabric(), Fabric::new(0, Trace::new()));
+        let old = std::mem::replace(&mut *lock(&self.0.fabric), Fabric::new(0, Trace::new()));
         drop(old);
     }
 
     /// Locks the network, and runs `work` with the current time.
     fn with<T>(&self, work: impl FnOnce(&mut Fabric, u64) -> T) -> T {
         let now = self.0.now();
-        work(&mut self.0.fabric(), now)
+        work(&mut lock(&self.0.fabric), now)
     }
 
     /// Cuts the link from `from` to `to`. Bytes sent on it wait until it is mended. After [`Self::harm_envelopes`],
@@ -175,7 +175,7 @@ impl Net {
 
     /// Returns the wall clock of `node`'s machine.
     pub fn wall_clock(&self, node: usize) -> WallClock {
-        let mut fabric = self.0.fabric();
+        let mut fabric = lock(&self.0.fabric);
         let mut rng = Rng::new(fabric.seed ^ (node as u64) << 32);
         fabric.host(node).wall_clock.get_or_insert_with(|| WallClock::new(&mut rng)).clone()
     }
@@ -249,10 +249,6 @@ impl Fabric {
 }
 
 impl Shared {
-    fn fabric(&self) -> MutexGuard<'_, Fabric> {
-        self.fabric.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     fn now(&self) -> u64 {
         self.time.elapsed().as_nanos() as u64
     }
@@ -261,7 +257,7 @@ impl Shared {
     fn poll_deliver(&self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let next = {
-                let mut fabric = self.fabric();
+                let mut fabric = lock(&self.fabric);
                 let next = fabric.run_due(self.now());
                 fabric.next_look = next.unwrap_or(u64::MAX);
                 fabric.waker = Some(cx.waker().clone());
