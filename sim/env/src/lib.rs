@@ -44,7 +44,7 @@ fn rng_for(seed: u64, name: &str, numbers: &[u64]) -> Rng {
     Rng::new(hash.digest())
 }
 
-/// Locks `mutex` and ignores poisoning, so that the trace stays readable and destructors still work after a node panics.
+/// Locks `mutex` and ignores poisoning, so that the trace stays readable and destructors work after a node panics.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

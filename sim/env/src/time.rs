@@ -28,7 +28,7 @@ const SKEW_MAX: Duration = Duration::from_millis(200);
 const MILLION: i128 = 1_000_000;
 
 /// How often a sleeper checks whether a stopped clock has resumed.
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The maximum initial value of a new incarnation's clock.
 const START_MAX: Duration = Duration::from_secs(1 << 30);
@@ -83,13 +83,13 @@ impl Clock {
         let clock = self.clone();
         async move {
             let until = clock.show(now().unwrap_or(0)) + duration;
-            pause(clock.true_duration(duration).unwrap_or(GLANCE)).await;
+            pause(clock.true_duration(duration).unwrap_or(POLL_INTERVAL)).await;
             loop {
                 let left = until.since(clock.show(now().unwrap_or(0)));
                 if left.is_zero() {
                     return;
                 }
-                pause(clock.true_duration(left).unwrap_or(GLANCE)).await;
+                pause(clock.true_duration(left).unwrap_or(POLL_INTERVAL)).await;
             }
         }
     }

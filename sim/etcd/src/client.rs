@@ -116,10 +116,10 @@ impl Client {
 
     /// Reads a range.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let asked_at = self.world.state().oracle.revision();
+        let sent_at = self.world.state().oracle.revision();
         let response = self.ask("KV/Range", &request).await?.only().await?;
         if self.keyspace.is_empty() {
-            self.world.state().oracle.judge_range(&request, &response, asked_at);
+            self.world.state().oracle.check_range(&request, &response, sent_at);
         }
         Ok(response)
     }

@@ -73,7 +73,7 @@ impl Cluster {
 
     /// Modifies rows without going through the layer, as an external tool would. Disables the oracle from then on.
     pub fn tamper(&self, work: impl FnOnce(&mut Rows)) {
-        self.world.state().oracle.is_blind = true;
+        self.world.state().oracle.is_disabled = true;
         self.rows(work);
     }
 

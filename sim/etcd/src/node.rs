@@ -157,7 +157,7 @@ impl Host for Node {
 
     fn call_node(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes> {
         let world = self.world.clone();
-        let answer = async move {
+        let response = async move {
             let (process, is_isolated) = {
                 let callee = &world.state().nodes[node as usize - 1];
                 (callee.process.clone(), callee.is_isolated)
@@ -169,7 +169,7 @@ impl Host for Node {
             let (process, layer) = process.ok_or_else(|| Error::unavailable("the node cannot be reached"))?;
             process.spawn(async move { layer.handle_call(message).await }).await.map_err(|_| Error::UNKNOWN)
         };
-        self.world.carry(Access { node: self.place, kind: Kind::Call, keys: Vec::new() }, timeout, answer).boxed()
+        self.world.carry(Access { node: self.place, kind: Kind::Call, keys: Vec::new() }, timeout, response).boxed()
     }
 }
 

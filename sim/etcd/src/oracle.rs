@@ -25,7 +25,7 @@ pub(crate) struct Oracle {
     promised: BTreeMap<i64, Duration>,
     ended: BTreeMap<i64, Duration>,
     /// Disables all checks. Set once a test has modified rows directly.
-    pub is_blind: bool,
+    pub is_disabled: bool,
     pub failures: Vec<String>,
 }
 
@@ -35,7 +35,7 @@ impl Oracle {
     }
 
     pub fn fail(&mut self, why: String) {
-        if !self.is_blind {
+        if !self.is_disabled {
             self.failures.push(why);
         }
     }
@@ -61,7 +61,7 @@ impl Oracle {
             } else if rows.lease_key_range().contains(key) && value.is_none() {
                 let id = i64::from_be_bytes(*key.last_chunk().expect("the key ends with the id"));
                 self.ended.insert(id, now);
-                self.judge_lease(id);
+                self.check_lease(id);
             } else if let Some(key) = key.strip_prefix(&rows.current_value_key(&[])[..]) {
                 suspects.push(Bytes::copy_from_slice(key));
             }
@@ -96,14 +96,14 @@ impl Oracle {
         }
     }
 
-    /// Checks the response to a range request that was sent at revision `asked_at`.
-    pub fn judge_range(&mut self, request: &RangeRequest, response: &RangeResponse, asked_at: i64) {
+    /// Checks the response to a range request that was sent at revision `sent_at`.
+    pub fn check_range(&mut self, request: &RangeRequest, response: &RangeResponse, sent_at: i64) {
         let header = response.header.as_ref().map_or(0, |header| header.revision);
         let revision = if request.revision > 0 { request.revision } else { header };
         let keys = self.keys.keys().filter_map(|key| Some((key.clone(), self.key_at(key, revision)?.clone())));
         let expected = RangeResponse { header: response.header.clone(), ..model::range(&keys.collect(), request) };
-        if header < asked_at || *response != expected {
-            self.fail(format!("{request:?} after revision {asked_at} gets {response:?}, and not {expected:?}"));
+        if header < sent_at || *response != expected {
+            self.fail(format!("{request:?} after revision {sent_at} gets {response:?}, and not {expected:?}"));
         }
     }
 
@@ -111,10 +111,10 @@ impl Oracle {
     pub fn promise(&mut self, id: i64, until: Duration) {
         let promised = self.promised.entry(id).or_default();
         *promised = until.max(*promised);
-        self.judge_lease(id);
+        self.check_lease(id);
     }
 
-    fn judge_lease(&mut self, id: i64) {
+    fn check_lease(&mut self, id: i64) {
         if let Some((ended, promised)) = self.ended.get(&id).zip(self.promised.get(&id))
             && *ended + ROUNDING < *promised
         {

@@ -17,9 +17,9 @@ use crate::{
 /// How long the clients and the faults run.
 const LENGTH: Duration = Duration::from_secs(30);
 /// The wait before the final audit. It exceeds the longest delayed access, the longest lease and a failover combined.
-const CALM: Duration = Duration::from_secs(40);
+const SETTLE_TIME: Duration = Duration::from_secs(40);
 /// The client's timeout for a call.
-const PATIENCE: Duration = Duration::from_secs(7);
+const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 const KEYS: u64 = 12;
 /// Lease TTLs, in seconds.
 const TTLS: [i64; 4] = [2, 3, 6, 15];
@@ -47,10 +47,10 @@ pub fn search(seed: u64) -> Result<(), String> {
             join_all(forks(2).into_iter().map(|rng| write(cluster, rng))),
             join_all(forks(2).into_iter().map(|rng| read(cluster, rng))),
             join_all(forks(3).into_iter().map(|rng| hold_leases(cluster, rng))),
-            harm(cluster, rng.fork()),
+            inject_faults(cluster, rng.fork()),
         )
         .await;
-        sleep(CALM).await;
+        sleep(SETTLE_TIME).await;
         audit(cluster).await
     })?
 }
@@ -75,7 +75,7 @@ async fn next_client(cluster: &Cluster, rng: &mut Rng, pause: Duration) -> Optio
 
 /// Runs `call` with a timeout. Errors are ignored, because any call may fail and the oracle checks its effects.
 async fn attempt<T, E>(call: impl Future<Output = Result<T, E>>) -> Option<T> {
-    timeout(PATIENCE, call).await.ok()?.ok()
+    timeout(CALL_TIMEOUT, call).await.ok()?.ok()
 }
 
 async fn write(cluster: &Cluster, mut rng: Rng) {
@@ -120,14 +120,14 @@ async fn hold_leases(cluster: &Cluster, mut rng: Rng) {
     }
 }
 
-async fn harm(cluster: &Cluster, mut rng: Rng) {
+async fn inject_faults(cluster: &Cluster, mut rng: Rng) {
     let mut fates = rng.fork();
     let share = [0.0, 0.01, 0.05][rng.below(3) as usize];
     cluster.decide(move |_| {
         let time = if fates.chance(0.8) {
             fates.duration(millis(1), millis(500))
         } else {
-            fates.duration(millis(1), PATIENCE)
+            fates.duration(millis(1), CALL_TIMEOUT)
         };
         let all = [Fate::Refuse, Fate::Hold(time), Fate::HoldAnswer(time), Fate::Postpone(time), Fate::Lose];
         if fates.chance(share) { all[fates.below(all.len() as u64) as usize] } else { Fate::Pass }
@@ -193,10 +193,10 @@ fn leases(cluster: &Cluster) -> Vec<i64> {
 
 async fn audit(cluster: &Cluster) -> Result<(), String> {
     if let Some(id) = leases(cluster).first() {
-        return Err(format!("lease {id} is still there {CALM:?} after the last fault"));
+        return Err(format!("lease {id} is still there {SETTLE_TIME:?} after the last fault"));
     }
     for client in (0..NODES).map(|node| cluster.client(node)) {
-        let failed = |why| format!("a call fails {CALM:?} after the last fault: {why}");
+        let failed = |why| format!("a call fails {SETTLE_TIME:?} after the last fault: {why}");
         client.put("last", "", 0).await.map_err(failed)?;
         client.range(prefix("key/")).await.map_err(failed)?;
         if let Some(kv) = client.range(prefix("leased/")).await.map_err(failed)?.kvs.first() {

@@ -173,11 +173,11 @@ impl World {
     }
 
     /// Runs `work` after half a round trip and returns its result after the other half, subject to the fate of
-    /// `access`. Times out after `patience`.
+    /// `access`. Times out after `time_limit`.
     pub async fn carry<T: Send + 'static>(
         &self,
         access: Access,
-        patience: Duration,
+        time_limit: Duration,
         work: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, Error> {
         let fate = {
@@ -185,7 +185,7 @@ impl World {
             if state.nodes[access.node].is_isolated { Fate::Lose } else { (state.fates)(&access) }
         };
         let way = self.setup.round_trip / 2;
-        let no_answer = if access.kind == Kind::Read { Error::unavailable("no answer") } else { Error::UNKNOWN };
+        let timed_out = if access.kind == Kind::Read { Error::unavailable("no answer") } else { Error::UNKNOWN };
         let (there, back) = match fate {
             Fate::Pass => (way, way),
             Fate::Refuse => return Err(Error::unavailable("the double has refused it")),
@@ -193,11 +193,11 @@ impl World {
             Fate::Hold(time) | Fate::Postpone(time) => (way + time, way),
             Fate::HoldAnswer(time) => (way, way + time),
             Fate::Lose => {
-                sleep(patience).await;
-                return Err(no_answer);
+                sleep(time_limit).await;
+                return Err(timed_out);
             }
         };
-        let (sender, answer) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         let stall = self.state().stalled_until.map_or(Duration::ZERO, |end| end.saturating_sub(self.now()));
         self.network.spawn(async move {
             sleep(there + stall).await;
@@ -207,8 +207,8 @@ impl World {
             let _ = sender.send(outcome);
         });
         if matches!(fate, Fate::Postpone(_)) {
-            return Err(no_answer);
+            return Err(timed_out);
         }
-        timeout(patience, answer).await.ok().and_then(Result::ok).unwrap_or(Err(no_answer))
+        timeout(time_limit, response).await.ok().and_then(Result::ok).unwrap_or(Err(timed_out))
     }
 }

@@ -33,7 +33,7 @@ fn blocks(from: usize, to: usize) -> std::ops::Range<usize> {
 
 /// Which of a file's unsynced writes survive a power failure.
 #[derive(Clone, Copy)]
-enum Cut {
+enum Survival {
     LosesAll,
     KeepsAll,
     ByBlock,
@@ -128,17 +128,18 @@ impl Content {
     /// their value was the same: redb fills new pages with a pattern only in debug builds, so the trace must not depend
     /// on their values.
     pub(super) fn power_loss(&mut self, rng: &mut Rng) -> u64 {
-        let cut = [Cut::LosesAll, Cut::KeepsAll, Cut::ByBlock, Cut::BySector][rng.below(4) as usize];
-        let len = if cut.keeps(rng) { self.len() } else { self.durable.len() };
+        let survival =
+            [Survival::LosesAll, Survival::KeepsAll, Survival::ByBlock, Survival::BySector][rng.below(4) as usize];
+        let len = if survival.keeps(rng) { self.len() } else { self.durable.len() };
         let longest = self.len().max(self.durable.len());
         self.bytes.resize(longest, 0);
         let mut lost = longest.abs_diff(len) as u64;
         self.changed.append(&mut self.forgotten);
         for block in self.changed.clone() {
             let start = block * BLOCK_BYTES;
-            let step = if matches!(cut, Cut::BySector) { SECTOR_BYTES } else { BLOCK_BYTES };
+            let step = if matches!(survival, Survival::BySector) { SECTOR_BYTES } else { BLOCK_BYTES };
             for part in (start..start + BLOCK_BYTES).step_by(step) {
-                if !cut.keeps(rng) {
+                if !survival.keeps(rng) {
                     lost += self.restore(block, part..part + step);
                 }
             }
@@ -182,12 +183,12 @@ impl Content {
     }
 }
 
-impl Cut {
+impl Survival {
     fn keeps(self, rng: &mut Rng) -> bool {
         match self {
-            Cut::LosesAll => false,
-            Cut::KeepsAll => true,
-            Cut::ByBlock | Cut::BySector => rng.chance(0.5),
+            Survival::LosesAll => false,
+            Survival::KeepsAll => true,
+            Survival::ByBlock | Survival::BySector => rng.chance(0.5),
         }
     }
 }

@@ -55,7 +55,7 @@ impl Among {
 }
 
 /// Called when the disk loses power.
-pub(super) type Alarm = Box<dyn FnOnce() + Send>;
+pub(super) type PowerLossHook = Box<dyn FnOnce() + Send>;
 
 pub(super) struct Machine {
     pub(super) node: usize,
@@ -95,7 +95,7 @@ pub(super) struct Machine {
     /// The file, offset and length of each read, while a test records them.
     pub(super) reads: Option<Vec<(PathBuf, u64, u64)>>,
     /// Called when power fails during an operation.
-    pub(super) alarm: Option<Alarm>,
+    pub(super) on_power_loss: Option<PowerLossHook>,
     /// Each kind of fault has its own generator, so that they do not affect each other.
     latency_rng: Rng,
     power_rng: Rng,
@@ -130,7 +130,7 @@ impl Machine {
             writes: Bandwidth::default(),
             counters: DiskCounters::default(),
             reads: None,
-            alarm: None,
+            on_power_loss: None,
             latency_rng: rng.fork(),
             power_rng: rng.fork(),
             flip_rng: rng.fork(),
@@ -175,7 +175,7 @@ impl Machine {
             self.report(operation, path, "loses power");
             self.crashed = true;
             self.power_loss();
-            self.alarm.take().into_iter().for_each(|alarm| alarm());
+            self.on_power_loss.take().into_iter().for_each(|hook| hook());
             return Err(io::Error::other("the power is gone"));
         }
         if let (Some(cache), Operation::Write { offset, bytes }) = (&mut self.cache, operation) {

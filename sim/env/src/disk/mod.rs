@@ -48,14 +48,14 @@ use self::{
 use super::{Trace, lock, rng_for, time};
 
 /// For this long after a stall has ended, it is still accepted as the cause of a node's behaviour.
-const MOMENT: Duration = Duration::from_secs(1);
+const STALL_GRACE: Duration = Duration::from_secs(1);
 
 /// The number of syncs in the longest commit, which flushes all rows. If slow work has more, the server is at fault and
 /// not the disk.
 const COMMIT_SYNCS_MAX: u64 = 16;
 
 /// How often stalled work checks whether the stall has ended.
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The delay before another thread starts an offloaded read.
 const WAKE_UP: Duration = Duration::from_micros(20);
@@ -134,9 +134,9 @@ impl SimDisk {
         SimDisk { machine: self.machine.clone(), generation: self.machine().generation, worker: Arc::default() }
     }
 
-    /// Registers `alarm` to be called if power fails during an operation of the current process.
-    pub(super) fn when_power_is_lost(&self, alarm: impl FnOnce() + Send + 'static) {
-        self.machine().alarm = Some(Box::new(alarm));
+    /// Registers `hook` to be called if power fails during an operation of the current process.
+    pub(super) fn when_power_is_lost(&self, hook: impl FnOnce() + Send + 'static) {
+        self.machine().on_power_loss = Some(Box::new(hook));
     }
 
     /// Returns whether the process that mounted this handle may still use it.
@@ -149,7 +149,7 @@ impl SimDisk {
         let mut machine = self.machine();
         machine.generation += 1;
         machine.locks.clear();
-        machine.alarm = None;
+        machine.on_power_loss = None;
     }
 
     /// Restores power, cancels pending faults, and fences all earlier processes.
@@ -251,7 +251,7 @@ impl SimDisk {
     pub fn stall(&self) -> Option<Duration> {
         let machine = self.machine();
         let (until, now) = (machine.stalled_until, machine.now());
-        let is_recent = until > 0 && until + MOMENT.as_nanos() as u64 > now;
+        let is_recent = until > 0 && until + STALL_GRACE.as_nanos() as u64 > now;
         is_recent.then(|| Duration::from_nanos(until.saturating_sub(now)))
     }
 
@@ -259,7 +259,7 @@ impl SimDisk {
     pub fn slowest_commit(&self) -> Duration {
         let machine = self.machine();
         let Range { start, end } = machine.slowest;
-        let is_recent = end + MOMENT.as_nanos() as u64 > machine.now();
+        let is_recent = end + STALL_GRACE.as_nanos() as u64 > machine.now();
         Duration::from_nanos(if is_recent { end - start } else { 0 })
     }
 
@@ -494,14 +494,14 @@ impl SimDisk {
                 return;
             }
             // Poll, because the stall may be cancelled early.
-            at = stalled_until.min(now() + GLANCE.as_nanos() as u64);
+            at = stalled_until.min(now() + POLL_INTERVAL.as_nanos() as u64);
         }
     }
 }
 
 impl Disk for SimDisk {
-    fn create_dir(&self, folder: &Path) -> io::Result<()> {
-        self.admitted()?.names.create_dir(folder);
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        self.admitted()?.names.create_dir(dir);
         Ok(())
     }
 
@@ -519,7 +519,7 @@ impl Disk for SimDisk {
             return Ok(Box::new(file));
         }
         let mut machine = self.admitted()?;
-        if !path.parent().is_some_and(|folder| machine.names.is_dir(folder)) {
+        if !path.parent().is_some_and(|dir| machine.names.is_dir(dir)) {
             return Err(missing("create", path));
         }
         let file = machine.operate(Operation::Create, path, |names| names.create(path))?;
@@ -536,16 +536,16 @@ impl Disk for SimDisk {
         found.then_some(()).ok_or_else(|| missing("remove", path))
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let machine = self.admitted()?;
-        machine.names.is_dir(folder).then(|| machine.names.list(folder)).ok_or_else(|| missing("list", folder))
+        machine.names.is_dir(dir).then(|| machine.names.list(dir)).ok_or_else(|| missing("list", dir))
     }
 
-    fn sync_dir(&self, folder: &Path) -> io::Result<()> {
-        self.admitted()?.operate(Operation::SyncDir, folder, |names| names.sync_dir(folder))
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.admitted()?.operate(Operation::SyncDir, dir, |names| names.sync_dir(dir))
     }
 
-    fn space(&self, _folder: &Path) -> io::Result<DiskSpaceStats> {
+    fn space(&self, _dir: &Path) -> io::Result<DiskSpaceStats> {
         let machine = self.admitted()?;
         let available = machine.capacity.saturating_sub(machine.used());
         Ok(DiskSpaceStats { capacity_bytes: machine.capacity + machine.foreign_bytes, available_bytes: available })

@@ -22,7 +22,7 @@ pub(super) struct Names {
     now: BTreeMap<PathBuf, Inode>,
     durable: BTreeMap<PathBuf, Inode>,
     unsynced: Vec<Change>,
-    folders: BTreeSet<PathBuf>,
+    dirs: BTreeSet<PathBuf>,
 }
 
 enum Change {
@@ -32,12 +32,12 @@ enum Change {
 }
 
 impl Names {
-    pub(super) fn create_dir(&mut self, folder: &Path) {
-        self.folders.extend(folder.ancestors().map(Path::to_owned));
+    pub(super) fn create_dir(&mut self, dir: &Path) {
+        self.dirs.extend(dir.ancestors().map(Path::to_owned));
     }
 
-    pub(super) fn is_dir(&self, folder: &Path) -> bool {
-        self.folders.contains(folder)
+    pub(super) fn is_dir(&self, dir: &Path) -> bool {
+        self.dirs.contains(dir)
     }
 
     pub(super) fn get(&self, path: &Path) -> Option<&Inode> {
@@ -71,15 +71,15 @@ impl Names {
         self.unsynced.push(change);
     }
 
-    /// Returns the sorted file names in `folder`.
-    pub(super) fn list(&self, folder: &Path) -> Vec<String> {
-        let inside = self.now.keys().filter(|path| path.parent() == Some(folder));
+    /// Returns the sorted file names in `dir`.
+    pub(super) fn list(&self, dir: &Path) -> Vec<String> {
+        let inside = self.now.keys().filter(|path| path.parent() == Some(dir));
         inside.filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned())).collect()
     }
 
-    pub(super) fn sync_dir(&mut self, folder: &Path) {
+    pub(super) fn sync_dir(&mut self, dir: &Path) {
         let (here, elsewhere): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.unsynced).into_iter().partition(|change| change.folder() == Some(folder));
+            std::mem::take(&mut self.unsynced).into_iter().partition(|change| change.dir() == Some(dir));
         self.unsynced = elsewhere;
         here.into_iter().for_each(|change| change.apply(&mut self.durable));
     }
@@ -102,7 +102,7 @@ impl Names {
             (path.clone(), Arc::new(Mutex::new(copy(&file.lock().expect("no holder panics")))))
         };
         let now: BTreeMap<_, _> = self.now.iter().filter(|(path, _)| is_meant(path)).map(copy).collect();
-        Names { durable: now.clone(), now, unsynced: Vec::new(), folders: self.folders.clone() }
+        Names { durable: now.clone(), now, unsynced: Vec::new(), dirs: self.dirs.clone() }
     }
 
     /// Discards a random subset of the unsynced changes, and those that depend on them. Returns how many were lost.
@@ -142,7 +142,7 @@ impl Change {
         }
     }
 
-    fn folder(&self) -> Option<&Path> {
+    fn dir(&self) -> Option<&Path> {
         self.names().last().and_then(|name| name.parent())
     }
 }

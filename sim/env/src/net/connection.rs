@@ -5,7 +5,7 @@ use std::{collections::VecDeque, io, task::Waker};
 use bytes::Bytes;
 
 /// A segment of a stream in flight.
-pub(super) enum Parcel {
+pub(super) enum Segment {
     Bytes(Bytes),
     Fin,
     Reset,
@@ -13,7 +13,7 @@ pub(super) enum Parcel {
 
 /// The state of one end of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Use {
+pub(super) enum EndState {
     #[default]
     Open,
     /// The process closed this end, or died.
@@ -28,7 +28,7 @@ pub(super) type Connection = [End; 2];
 #[derive(Default)]
 pub(super) struct End {
     pub node: usize,
-    pub state: Use,
+    pub state: EndState,
     pub inbox: VecDeque<Bytes>,
     /// Whether the peer's FIN has arrived.
     pub ended: bool,
@@ -36,12 +36,12 @@ pub(super) struct End {
     pub reader: Option<Waker>,
     pub writer: Option<Waker>,
     /// Bytes sent from this end that the peer has not read yet.
-    pub under_way: usize,
+    pub in_flight_bytes: usize,
     /// Whether this end has sent its FIN.
     pub fin_sent: bool,
     pub last_arrival: u64,
-    /// Parcels that are waiting for a partition to heal.
-    pub parked: Vec<Parcel>,
+    /// Segments that are waiting for a partition to heal.
+    pub parked: Vec<Segment>,
 }
 
 impl End {

@@ -138,7 +138,7 @@ impl Fabric {
     pub(super) fn envelope_arrives(&mut self, now: u64, number: u64, since: u64, arrival: Arrival) {
         let Some(inbox) = self.inboxes.get(&number) else { return };
         if inbox.lost_at.get(&arrival.via).is_none_or(|lost| *lost < since) {
-            self.hand_up(now, number, arrival);
+            self.deliver_out_of_order(now, number, arrival);
         }
     }
 
@@ -146,13 +146,13 @@ impl Fabric {
     pub(super) fn deliver_old(&mut self, now: u64, node: usize, chance: f64) {
         let Some((&number, inbox)) = self.inboxes.iter_mut().rfind(|(_, inbox)| inbox.node == node) else { return };
         for arrival in inbox.old.pick(chance) {
-            self.counters.old += u64::from(self.hand_up(now, number, arrival));
+            self.counters.old += u64::from(self.deliver_out_of_order(now, number, arrival));
         }
     }
 
     /// Delivers an envelope out of order, and returns whether the node accepted it. The envelope is dropped if it is
     /// from another cluster or an earlier incarnation, or if the node's queue is full.
-    fn hand_up(&mut self, now: u64, number: u64, arrival: Arrival) -> bool {
+    fn deliver_out_of_order(&mut self, now: u64, number: u64, arrival: Arrival) -> bool {
         let (inbox, peer, seq) = (&self.inboxes[&number], arrival.sender.identity, arrival.sender.seq);
         let cluster = inbox.identity.get().cluster;
         let is_ours = cluster.is_none() || peer.cluster.is_none() || cluster == peer.cluster;

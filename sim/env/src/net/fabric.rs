@@ -12,7 +12,7 @@ use matrixkv::types::{Incarnation, NodeToken, Rng};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    connection::{Connection, Parcel},
+    connection::{Connection, Segment},
     inbox::Inbox,
     limits::Limits,
     names::NameServers,
@@ -53,7 +53,7 @@ pub(super) enum Event {
     /// A delayed or duplicated envelope reaches an inbox. It was queued at time `since`.
     Envelope { inbox: u64, since: u64, arrival: Box<Arrival> },
     /// A segment of a byte stream arrives at one of its ends.
-    Parcel { connection: u64, end: usize, parcel: Parcel },
+    Segment { connection: u64, end: usize, segment: Segment },
     /// The streams across a link time out, if the link has been cut continuously from time `since`.
     SilentLink { direction: Direction, since: u64 },
     /// The streams to a machine that lost power time out.
@@ -94,7 +94,7 @@ pub(super) struct Fabric {
     pub(super) keeps_old_envelopes: bool,
     pub(super) queue: BTreeMap<(u64, u64), Event>,
     /// When the delivery task will next wake up. `waker` wakes it earlier.
-    pub(super) next_look: u64,
+    pub(super) next_wake_up: u64,
     pub(super) waker: Option<Waker>,
     pub(super) rng: Rng,
     last_id: u64,
@@ -116,7 +116,7 @@ impl Fabric {
             senders: BTreeMap::new(),
             keeps_old_envelopes: false,
             queue: BTreeMap::new(),
-            next_look: u64::MAX,
+            next_wake_up: u64::MAX,
             waker: None,
             rng: rng_for(seed, "network", &[]),
             last_id: 0,
@@ -132,7 +132,7 @@ impl Fabric {
     pub(super) fn at(&mut self, at: u64, event: Event) {
         let number = self.id();
         self.queue.insert((at, number), event);
-        if at < self.next_look
+        if at < self.next_wake_up
             && let Some(waker) = self.waker.take()
         {
             waker.wake();
@@ -156,9 +156,9 @@ impl Fabric {
         match event {
             Event::Wake(waiting) => drop(waiting.send(())),
             Event::Envelope { inbox, since, arrival } => self.envelope_arrives(now, inbox, since, *arrival),
-            Event::Parcel { connection, end, parcel } => self.parcel_arrives(now, connection, end, parcel),
-            Event::SilentLink { direction, since } => self.give_up_link(now, direction, since),
-            Event::SilentHost(node) => self.give_up_dead(now, node),
+            Event::Segment { connection, end, segment } => self.segment_arrives(now, connection, end, segment),
+            Event::SilentLink { direction, since } => self.time_out_link(now, direction, since),
+            Event::SilentHost(node) => self.time_out_dead_host(now, node),
         }
     }
 

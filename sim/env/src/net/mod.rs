@@ -240,7 +240,7 @@ impl Fabric {
             KillKind::Power => {
                 // This may run twice, if the disk has already reported the power failure.
                 self.host(node).off = true;
-                self.let_die(node);
+                self.mark_dead(node);
                 let noticed = self.notices_silence(now);
                 self.at(noticed, Event::SilentHost(node));
             }
@@ -259,7 +259,7 @@ impl Shared {
             let next = {
                 let mut fabric = lock(&self.fabric);
                 let next = fabric.run_due(self.now());
-                fabric.next_look = next.unwrap_or(u64::MAX);
+                fabric.next_wake_up = next.unwrap_or(u64::MAX);
                 fabric.waker = Some(cx.waker().clone());
                 next
             };

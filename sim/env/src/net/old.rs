@@ -124,7 +124,7 @@ impl OldEnvelopes {
 /// Returns the envelope's topic, or `None` if it must not be delivered late.
 fn topic(from: usize, Arrival { channel, body, .. }: &Arrival) -> Option<Topic> {
     let bytes = link::body_bytes(body);
-    let call = |is_answer| (ShardId::METADATA, Kind::Call(*channel, is_answer, bytes.ilog2()));
+    let call = |is_response| (ShardId::METADATA, Kind::Call(*channel, is_response, bytes.ilog2()));
     let (shard, kind) = match body {
         _ if bytes > ENVELOPE_BYTES_MAX => return None,
         Body::Request { request: Request::Join(_), .. } => return None,

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     address::FIRST_CLIENT,
-    connection::{End, Parcel, Use},
+    connection::{End, EndState, Segment},
     fabric::{Event, Fabric},
     policy::Direction,
 };
@@ -30,7 +30,7 @@ use crate::{
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// The probability of a short write.
-const PIECE_CUT: f64 = 1.0 / 16.0;
+const SHORT_WRITE_CHANCE: f64 = 1.0 / 16.0;
 
 /// Adds a piece of a stream between nodes to the recording. Client streams are skipped: clients have no lane in a
 /// recording, and their requests are recorded elsewhere.
@@ -66,7 +66,7 @@ impl Fabric {
         let taken = ends[end].take(out);
         if taken > 0 {
             let other = &mut ends[1 - end];
-            other.under_way = other.under_way.saturating_sub(taken);
+            other.in_flight_bytes = other.in_flight_bytes.saturating_sub(taken);
             other.writer.take().into_iter().for_each(Waker::wake);
             return Poll::Ready(Ok(()));
         }
@@ -97,23 +97,24 @@ impl Fabric {
         if let Some(kind) = own.broken {
             return Poll::Ready(Err(kind.into()));
         }
-        if own.state != Use::Open {
+        if own.state != EndState::Open {
             // The process that owns this end is dead.
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         }
         if own.fin_sent {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let taken = bytes.len().min(window.saturating_sub(own.under_way));
+        let taken = bytes.len().min(window.saturating_sub(own.in_flight_bytes));
         if taken == 0 && !bytes.is_empty() {
             own.writer = Some(waker.clone());
             return Poll::Pending;
         }
         // Occasionally accept only part of the bytes, to simulate a short write.
-        let taken = if self.rng.chance(PIECE_CUT) { self.rng.between(1, taken.max(1) as u64) as usize } else { taken };
+        let taken =
+            if self.rng.chance(SHORT_WRITE_CHANCE) { self.rng.between(1, taken.max(1) as u64) as usize } else { taken };
         let taken = taken.min(bytes.len());
-        self.end(connection, end).under_way += taken;
-        self.post(now, connection, end, Parcel::Bytes(Bytes::copy_from_slice(&bytes[..taken])));
+        self.end(connection, end).in_flight_bytes += taken;
+        self.post(now, connection, end, Segment::Bytes(Bytes::copy_from_slice(&bytes[..taken])));
         Poll::Ready(Ok(taken))
     }
 
@@ -121,9 +122,9 @@ impl Fabric {
     pub(super) fn shut_down(&mut self, now: u64, (connection, end): (u64, usize)) {
         let Some(ends) = self.connections.get_mut(&connection) else { return };
         let own = &mut ends[end];
-        if own.state == Use::Open && own.broken.is_none() && !own.fin_sent {
+        if own.state == EndState::Open && own.broken.is_none() && !own.fin_sent {
             own.fin_sent = true;
-            self.post(now, connection, end, Parcel::Fin);
+            self.post(now, connection, end, Segment::Fin);
         }
     }
 
@@ -131,13 +132,13 @@ impl Fabric {
     pub(super) fn close_end(&mut self, now: u64, (connection, end): (u64, usize)) {
         let Some(ends) = self.connections.get_mut(&connection) else { return };
         let own = &mut ends[end];
-        if own.state == Use::Open {
-            own.state = Use::Closed;
+        if own.state == EndState::Open {
+            own.state = EndState::Closed;
             let (unread, silent) = (!own.inbox.is_empty(), own.broken.is_some() || own.fin_sent);
             if unread {
-                self.post(now, connection, end, Parcel::Reset);
+                self.post(now, connection, end, Segment::Reset);
             } else if !silent {
-                self.post(now, connection, end, Parcel::Fin);
+                self.post(now, connection, end, Segment::Fin);
             }
         }
         self.forget_if_unused(connection);
@@ -145,48 +146,48 @@ impl Fabric {
 
     fn forget_if_unused(&mut self, connection: u64) {
         let unused =
-            self.connections.get(&connection).is_some_and(|ends| ends.iter().all(|end| end.state != Use::Open));
-        // Keep the connection while either end is open, because parked parcels may still have to reach it. Once both
-        // are closed, no one misses the parcels in flight.
+            self.connections.get(&connection).is_some_and(|ends| ends.iter().all(|end| end.state != EndState::Open));
+        // Keep the connection while either end is open, because parked segments may still have to reach it. Once both
+        // are closed, no one misses the segments in flight.
         if unused {
             self.connections.remove(&connection);
         }
     }
 
-    /// Sends a parcel from `end` to the other end, after all earlier parcels.
-    fn post(&mut self, now: u64, connection: u64, end: usize, parcel: Parcel) {
+    /// Sends a segment from `end` to the other end, after all earlier segments.
+    fn post(&mut self, now: u64, connection: u64, end: usize, segment: Segment) {
         let ends = &self.connections[&connection];
         let direction = (ends[end].node, ends[1 - end].node);
-        if let Parcel::Bytes(bytes) = &parcel {
+        if let Segment::Bytes(bytes) = &segment {
             let numbers = [connection, bytes.len() as u64, xxh3_64(bytes)];
             self.trace.note(now, direction.0, "stream {}: writes {} bytes, hash {}", numbers);
             let moved = Moved::Written(bytes.clone());
             recording(&self.trace, Piece { at: now, stream: (connection, end), direction, moved });
         }
         // With envelope faults, bytes cross a cut link, and the receiver's inbox drops the envelopes instead.
-        let passes_cut = self.links.harms_envelopes(direction) && matches!(parcel, Parcel::Bytes(_));
+        let passes_cut = self.links.harms_envelopes(direction) && matches!(segment, Segment::Bytes(_));
         if self.links.is_cut(direction) && !passes_cut || !ends[end].parked.is_empty() {
-            self.end(connection, end).parked.push(parcel);
+            self.end(connection, end).parked.push(segment);
             return;
         }
-        self.set_off(now, direction, (connection, end), parcel);
+        self.transmit(now, direction, (connection, end), segment);
     }
 
-    fn set_off(&mut self, at: u64, direction: Direction, (connection, end): (u64, usize), parcel: Parcel) {
-        let bytes = if let Parcel::Bytes(bytes) = &parcel { bytes.len() as u64 } else { 0 };
+    fn transmit(&mut self, at: u64, direction: Direction, (connection, end): (u64, usize), segment: Segment) {
+        let bytes = if let Segment::Bytes(bytes) = &segment { bytes.len() as u64 } else { 0 };
         let arrival = self.limits.transmit(at, direction, bytes) + self.links.travel(direction).as_nanos() as u64;
         let own = self.end(connection, end);
         let arrival = arrival.max(own.last_arrival);
         own.last_arrival = arrival;
-        self.at(arrival, Event::Parcel { connection, end: 1 - end, parcel });
+        self.at(arrival, Event::Segment { connection, end: 1 - end, segment });
     }
 
-    pub(super) fn parcel_arrives(&mut self, now: u64, connection: u64, end: usize, parcel: Parcel) {
+    pub(super) fn segment_arrives(&mut self, now: u64, connection: u64, end: usize, segment: Segment) {
         let Some(ends) = self.connections.get_mut(&connection) else { return };
         let other = ends[1 - end].node;
         let own = &mut ends[end];
-        match (own.state, parcel) {
-            (Use::Open, Parcel::Bytes(bytes)) => {
+        match (own.state, segment) {
+            (EndState::Open, Segment::Bytes(bytes)) => {
                 self.trace.note(now, own.node, "stream {}: {} bytes arrive", [connection, bytes.len() as u64]);
                 let moved = Moved::Arrived(bytes.len());
                 let piece = Piece { at: now, stream: (connection, 1 - end), direction: (other, own.node), moved };
@@ -194,18 +195,18 @@ impl Fabric {
                 own.inbox.push_back(bytes);
                 own.wake();
             }
-            (Use::Open, Parcel::Fin) => {
+            (EndState::Open, Segment::Fin) => {
                 own.ended = true;
                 own.wake();
             }
-            (Use::Open, Parcel::Reset) => self.break_end(now, connection, end, io::ErrorKind::ConnectionReset),
-            (_, Parcel::Reset) => {}
-            (Use::Closed, Parcel::Bytes(_)) => self.post(now, connection, end, Parcel::Reset),
-            (Use::Closed, Parcel::Fin) => {}
-            (Use::Dead, _) => {
+            (EndState::Open, Segment::Reset) => self.break_end(now, connection, end, io::ErrorKind::ConnectionReset),
+            (_, Segment::Reset) => {}
+            (EndState::Closed, Segment::Bytes(_)) => self.post(now, connection, end, Segment::Reset),
+            (EndState::Closed, Segment::Fin) => {}
+            (EndState::Dead, _) => {
                 let node = own.node;
                 if !self.is_off(node) {
-                    self.post(now, connection, end, Parcel::Reset);
+                    self.post(now, connection, end, Segment::Reset);
                 }
             }
         }
@@ -220,14 +221,14 @@ impl Fabric {
         self.trace.note(now, node, "stream {} breaks", [connection]);
     }
 
-    /// Resends the parcels that were waiting for this direction, at the operating system's next retransmission.
+    /// Resends the segments that were waiting for this direction, at the operating system's next retransmission.
     pub(super) fn unpark(&mut self, now: u64, direction: Direction, cut: Duration) {
         // Include closed ends, because an end that was closed during the partition has yet to deliver its FIN or reset.
         for (connection, end) in self.ends(|own, other| (own.node, other.node) == direction && !own.parked.is_empty()) {
             let parked = std::mem::take(&mut self.end(connection, end).parked);
-            let again = now + self.links.repeat_after_cut(direction, cut).as_nanos() as u64;
-            for parcel in parked {
-                self.set_off(again, direction, (connection, end), parcel);
+            let again = now + self.links.retransmission_delay(direction, cut).as_nanos() as u64;
+            for segment in parked {
+                self.transmit(again, direction, (connection, end), segment);
             }
         }
     }
@@ -240,11 +241,11 @@ impl Fabric {
     }
 
     fn open_ends_between(&self, a: usize, b: usize) -> Vec<(u64, usize)> {
-        self.ends(|own, other| own.state == Use::Open && [(a, b), (b, a)].contains(&(own.node, other.node)))
+        self.ends(|own, other| own.state == EndState::Open && [(a, b), (b, a)].contains(&(own.node, other.node)))
     }
 
     /// Breaks all streams across a link with a timeout error, if the link has been cut continuously from time `since`.
-    pub(super) fn give_up_link(&mut self, now: u64, (a, b): Direction, since: u64) {
+    pub(super) fn time_out_link(&mut self, now: u64, (a, b): Direction, since: u64) {
         if self.links.cuts.get(&(a, b)) == Some(&since) {
             for (connection, end) in self.open_ends_between(a, b) {
                 self.break_end(now, connection, end, io::ErrorKind::TimedOut);
@@ -253,9 +254,9 @@ impl Fabric {
     }
 
     /// Times out the streams to a machine that lost power, except those to its next incarnation.
-    pub(super) fn give_up_dead(&mut self, now: u64, node: usize) {
+    pub(super) fn time_out_dead_host(&mut self, now: u64, node: usize) {
         let has_dead_peer =
-            |own: &End, other: &End| own.state == Use::Open && other.node == node && other.state == Use::Dead;
+            |own: &End, other: &End| own.state == EndState::Open && other.node == node && other.state == EndState::Dead;
         for (connection, end) in self.ends(has_dead_peer) {
             self.break_end(now, connection, end, io::ErrorKind::TimedOut);
         }
@@ -268,16 +269,16 @@ impl Fabric {
 
     /// Closes all ends on `node`, whose process died while its machine stayed up.
     pub(super) fn close_all(&mut self, now: u64, node: usize) {
-        for end in self.ends(|own, _| own.state == Use::Open && own.node == node) {
+        for end in self.ends(|own, _| own.state == EndState::Open && own.node == node) {
             self.close_end(now, end);
         }
     }
 
     /// Marks all ends on `node` as dead after a power failure. They send nothing, not even a reset.
-    pub(super) fn let_die(&mut self, node: usize) {
-        for (connection, end) in self.ends(|own, _| own.state == Use::Open && own.node == node) {
+    pub(super) fn mark_dead(&mut self, node: usize) {
+        for (connection, end) in self.ends(|own, _| own.state == EndState::Open && own.node == node) {
             let own = self.end(connection, end);
-            (own.state, own.parked) = (Use::Dead, Vec::new());
+            (own.state, own.parked) = (EndState::Dead, Vec::new());
             self.forget_if_unused(connection);
         }
     }
@@ -285,17 +286,19 @@ impl Fabric {
     /// Resets every stream between two nodes. A random prefix of the bytes in flight arrives first.
     pub(super) fn reset_between(&mut self, now: u64, a: usize, b: usize) {
         for (connection, end) in self.open_ends_between(a, b) {
-            self.deliver_a_part(now, connection, end);
+            self.deliver_prefix(now, connection, end);
             self.break_end(now, connection, end, io::ErrorKind::ConnectionReset);
         }
     }
 
-    fn deliver_a_part(&mut self, now: u64, connection: u64, end: usize) {
-        let under_way = |event: &Event| matches!(event, Event::Parcel { connection: c, end: e, .. } if (*c, *e) == (connection, end));
-        let in_flight: Vec<_> = self.queue.extract_if(.., |_, event| under_way(event)).collect();
-        if let Some((_, Event::Parcel { parcel: Parcel::Bytes(bytes), .. })) = in_flight.first() {
+    fn deliver_prefix(&mut self, now: u64, connection: u64, end: usize) {
+        let in_flight = Vec::from_iter(self.queue.extract_if(
+            ..,
+            |_, event| matches!(event, Event::Segment { connection: c, end: e, .. } if (*c, *e) == (connection, end)),
+        ));
+        if let Some((_, Event::Segment { segment: Segment::Bytes(bytes), .. })) = in_flight.first() {
             let part = bytes.slice(..self.rng.below(bytes.len() as u64 + 1) as usize);
-            self.parcel_arrives(now, connection, end, Parcel::Bytes(part));
+            self.segment_arrives(now, connection, end, Segment::Bytes(part));
         }
     }
 }

@@ -56,8 +56,8 @@ const LAGS: f64 = 0.2;
 const LAG_MAX: Duration = Duration::from_secs(1);
 
 /// The initial TCP retransmission timeout, and the maximum number of retransmissions.
-const REPEAT_AFTER: Duration = Duration::from_millis(200);
-const REPEATS_MAX: u32 = 6;
+const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
+const RETRANSMISSIONS_MAX: u32 = 6;
 
 /// One direction of a link, as (sender, receiver).
 pub(super) type Direction = (usize, usize);
@@ -143,10 +143,10 @@ impl Links {
             return self.rngs(direction).latency.duration(shortest, longest);
         }
         let mut repeated = Duration::ZERO;
-        for repeats in 0..REPEATS_MAX {
+        for repeats in 0..RETRANSMISSIONS_MAX {
             match self.fate(direction) {
                 Fate::Arrives { after, .. } => return repeated + after,
-                Fate::Cut | Fate::Lost => repeated += REPEAT_AFTER * (1 << repeats),
+                Fate::Cut | Fate::Lost => repeated += RETRANSMISSION_TIMEOUT * (1 << repeats),
             }
         }
         repeated
@@ -154,8 +154,8 @@ impl Links {
 
     /// Draws the delay until the next retransmission after a partition that lasted for `cut`. Longer partitions allow
     /// longer delays, because TCP backs off exponentially.
-    pub(super) fn repeat_after_cut(&mut self, direction: Direction, cut: Duration) -> Duration {
-        let longest = (REPEAT_AFTER * (1 << REPEATS_MAX)).min(REPEAT_AFTER.max(cut));
+    pub(super) fn retransmission_delay(&mut self, direction: Direction, cut: Duration) -> Duration {
+        let longest = (RETRANSMISSION_TIMEOUT * (1 << RETRANSMISSIONS_MAX)).min(RETRANSMISSION_TIMEOUT.max(cut));
         self.rngs(direction).loss.duration(Duration::ZERO, longest)
     }
 }

@@ -20,8 +20,8 @@ use super::{
 };
 
 /// The initial timeout of a connection attempt, which doubles each time, and the maximum number of attempts.
-const KNOCK_AGAIN: Duration = Duration::from_secs(1);
-const KNOCKS_MAX: u32 = 7;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_ATTEMPTS_MAX: u32 = 7;
 
 /// One end of a byte stream. Dropping it closes it.
 pub struct SimStream {
@@ -108,10 +108,10 @@ impl Net {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("cannot connect to {address}: {error}"));
         let (to, port) = resolve(node, address).map_err(named)?;
         let to = found.unwrap_or(Ok(Some(to))).map_err(named)?;
-        for knocks in 0..KNOCKS_MAX {
-            let Some((to, (there, back))) = to.zip(to.and_then(|to| self.with(|fabric, _| fabric.knock(node, to))))
+        for attempt in 0..CONNECT_ATTEMPTS_MAX {
+            let Some((to, (there, back))) = to.zip(to.and_then(|to| self.with(|fabric, _| fabric.handshake(node, to))))
             else {
-                self.delay(KNOCK_AGAIN * (1 << knocks)).await;
+                self.delay(CONNECT_TIMEOUT * (1 << attempt)).await;
                 continue;
             };
             self.delay(there).await;
@@ -140,7 +140,7 @@ impl Net {
 
 impl Fabric {
     /// Draws the latency of a handshake in each direction. Returns `None` if it is lost or either machine is off.
-    fn knock(&mut self, from: usize, to: usize) -> Option<(Duration, Duration)> {
+    fn handshake(&mut self, from: usize, to: usize) -> Option<(Duration, Duration)> {
         use super::policy::Fate::Arrives;
         if self.is_off(to) || self.is_off(from) {
             return None;

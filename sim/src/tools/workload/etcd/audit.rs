@@ -24,7 +24,7 @@ const BEFORE_MOVE: Duration = Duration::from_secs(4);
 /// Checks that all leases expire with their keys, that a waiter gets a released lock, and that each watcher reaches the
 /// last revision.
 pub async fn demand_progress(world: World, history: Shared, watchers: Vec<Watcher>) {
-    let auditor = |name: &str| Caller::new(&world, &history, name.into()).patient();
+    let auditor = |name: &str| Caller::new(&world, &history, name.into()).with_long_timeout();
     let mut caller = auditor("auditor");
     let has_no_leases = async move || {
         let failed = |status| format!("etcd's API does not serve: {status}");
@@ -83,16 +83,16 @@ async fn pass_lock(first: &mut Caller, second: &mut Caller) -> Result<(), String
 
 /// Checks that the sequencer follows the leader of its shard, and that this move renews no lease.
 pub async fn demand_move(world: World, history: Shared) {
-    let mut caller = Caller::new(&world, &history, "mover".into()).patient();
+    let mut caller = Caller::new(&world, &history, "mover".into()).with_long_timeout();
     let grant = LeaseGrantRequest { id: 0, ttl: LONG_TTL };
     let Ok(LeaseResponse { id, .. }) = caller.call("Lease/LeaseGrant", &grant).await else { return };
     world.sleep_until(world.now() + BEFORE_MOVE).await;
     faults::move_leader(&world, &mut caller.rng).await;
-    let mut asker = Caller::new(&world, &history, "asker".into()).patient();
+    let mut client = Caller::new(&world, &history, "asker".into()).with_long_timeout();
     let has_followed = async move || {
         let status: StatusResponse =
-            asker.call("Maintenance/Status", &Empty {}).await.map_err(|why| why.to_string())?;
-        let leader = faults::leader_of_head(&asker.world).await;
+            client.call("Maintenance/Status", &Empty {}).await.map_err(|why| why.to_string())?;
+        let leader = faults::leader_of_head(&client.world).await;
         let why = || format!("the sequencer stays on store {}, and its shard is led by {leader:?}", status.leader);
         if Some(status.leader) == leader { Ok(()) } else { Err(why()) }
     };

@@ -41,7 +41,7 @@ pub struct Caller {
     /// Name and token, in a cluster with users.
     pub login: (&'static str, &'static str),
     /// The fraction of calls with a short timeout, so that a paused node does not hold the client up.
-    impatience: f64,
+    short_timeout_chance: f64,
     /// The flow control window in bytes, if it is smaller than usual.
     window: Option<u32>,
     connections: BTreeMap<usize, Connection>,
@@ -62,15 +62,15 @@ impl Caller {
             node: 0,
             is_pinned: false,
             login,
-            impatience: 0.5,
+            short_timeout_chance: 0.5,
             window: None,
             connections,
         }
     }
 
     /// Makes the client wait for each call until the nodes' own deadline has passed.
-    pub fn patient(self) -> Caller {
-        Caller { impatience: 0.0, ..self }
+    pub fn with_long_timeout(self) -> Caller {
+        Caller { short_timeout_chance: 0.0, ..self }
     }
 
     /// Shrinks the flow control window, so that nodes notice at once when the client stops reading.
@@ -81,7 +81,8 @@ impl Caller {
     /// Returns another client that is pinned to the node of the last call, and shares the connection to it.
     pub fn on_same_connection(&self, name: String) -> Caller {
         let (node, window, connections) = (self.node, self.window, self.connections.clone());
-        Caller { node, is_pinned: true, window, connections, ..Caller::new(&self.world, &self.history, name).patient() }
+        let other = Caller::new(&self.world, &self.history, name).with_long_timeout();
+        Caller { node, is_pinned: true, window, connections, ..other }
     }
 
     /// Restores the usual flow control window for later calls.
@@ -146,7 +147,7 @@ impl Caller {
 
     /// Sends `op` through the gRPC method for its kind, and records the call in the history.
     pub async fn op(&mut self, op: RequestOp) -> Result<TxnResponse, Status> {
-        let asked = self.world.now();
+        let sent = self.world.now();
         let (newest, compacted) = {
             let history = self.history.lock();
             (history.newest, history.compacted)
@@ -156,10 +157,10 @@ impl Caller {
             op.request_txn.clone().unwrap_or_else(|| TxnRequest { success: vec![op], ..TxnRequest::default() });
         let mut history = self.history.lock();
         if let Ok(response) = &outcome {
-            history.hear(revision_of(&response.header));
+            history.observe(revision_of(&response.header));
             self.world.record().count("etcd calls done", 1);
         }
-        history.calls.push(Call { asked, newest, compacted, request, outcome: outcome.clone() });
+        history.calls.push(Call { sent, newest, compacted, request, outcome: outcome.clone() });
         outcome
     }
 
@@ -214,7 +215,7 @@ impl Caller {
 
     pub async fn finish<R>(&mut self, call: impl Future<Output = Result<R, Status>>) -> Result<R, Status> {
         let long = self.world.knobs().request_deadline + SHORT_TIMEOUT;
-        let timeout = if self.rng.chance(self.impatience) { SHORT_TIMEOUT } else { long };
+        let timeout = if self.rng.chance(self.short_timeout_chance) { SHORT_TIMEOUT } else { long };
         let outcome = within(&self.env, timeout, call).await;
         let outcome = outcome.unwrap_or_else(|| Err(Status::new(Code::UNKNOWN, "no answer in time")));
         if let Err(status) = &outcome {
@@ -229,20 +230,21 @@ impl Caller {
             // Drop the connection, because the machine at the other end may have lost power.
             self.connections.remove(&self.node);
         }
-        let is_passing = [Code::UNKNOWN, Code::UNAVAILABLE, Code::RESOURCE_EXHAUSTED].contains(&status.code);
+        let is_transient = [Code::UNKNOWN, Code::UNAVAILABLE, Code::RESOURCE_EXHAUSTED].contains(&status.code);
         let is_racing = self.world.knobs().get::<Etcd>().races_reservation;
         let is_kept_out = is_racing && status.message.contains("the cluster has such a key");
-        if !is_passing
+        if !is_transient
             && !is_kept_out
             && ![Status::COMPACTED, Status::LEASE_NOT_FOUND, Status::KEY_NOT_FOUND].contains(status)
         {
-            self.note_wrong(format!("{status:?}"));
+            self.note_invalid(format!("{status:?}"));
         }
     }
 
     /// Records that the node of the last call gave a response that is never valid.
-    pub fn note_wrong(&self, answer: String) {
+    pub fn note_invalid(&self, response: String) {
         let (node, now) = (self.node, crate::show::time(self.world.now()));
-        self.history.lock().wrong_answer.get_or_insert(format!("node{node} answers {} at {now}: {answer}", self.name));
+        let why = format!("node{node} answers {} at {now}: {response}", self.name);
+        self.history.lock().invalid_response.get_or_insert(why);
     }
 }

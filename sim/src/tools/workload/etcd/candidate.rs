@@ -58,7 +58,7 @@ pub async fn lock(caller: &mut Caller, name: &str, lease: i64) -> Option<Bytes> 
         return None;
     };
     if key != own {
-        caller.note_wrong(format!("the key {key:?} to {request:?}"));
+        caller.note_invalid(format!("the key {key:?} to {request:?}"));
     }
     leads(
         caller,
@@ -101,7 +101,7 @@ async fn campaign(caller: &mut Caller, lease: i64) -> Option<LeaderKey> {
         return None;
     };
     if leader.as_ref().is_none_or(|leader| leader.key != own || leader.lease != lease) {
-        caller.note_wrong(format!("{leader:?} to {request:?}"));
+        caller.note_invalid(format!("{leader:?} to {request:?}"));
     }
     leads(
         caller,
@@ -140,7 +140,7 @@ fn enqueue(caller: &Caller, name: &str, lease: i64, value: Bytes) -> (LockReques
 fn leads(caller: &Caller, seen: Observation) {
     caller.world.record().count("etcd leaderships", 1);
     let mut history = caller.history.lock();
-    history.hear(seen.revision);
+    history.observe(seen.revision);
     history.observations.push(seen);
 }
 
@@ -161,6 +161,6 @@ fn may_delete_after(caller: &Caller, key: &Bytes, newest: i64) {
 
 /// Records a write that a node may make on the client's behalf, at any time after revision `newest`.
 fn may_write(caller: &Caller, op: RequestOp, newest: i64) {
-    let (asked, request) = (caller.world.now(), TxnRequest { success: vec![op], ..TxnRequest::default() });
-    caller.history.lock().calls.push(Call { asked, newest, compacted: 0, request, outcome: Err(Status::TIMED_OUT) });
+    let (sent, request) = (caller.world.now(), TxnRequest { success: vec![op], ..TxnRequest::default() });
+    caller.history.lock().calls.push(Call { sent, newest, compacted: 0, request, outcome: Err(Status::TIMED_OUT) });
 }

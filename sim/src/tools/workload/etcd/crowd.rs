@@ -21,7 +21,7 @@ const RANGE: (&str, &str) = ("large/", "large0");
 const STALL_MAX: Duration = Duration::from_secs(4);
 
 pub async fn stall(caller: Caller, heal_at: Duration) {
-    let mut caller = caller.narrow().patient();
+    let mut caller = caller.narrow().with_long_timeout();
     caller.world.sleep_until(caller.rng.duration(heal_at / 4, heal_at / 2)).await;
     let mut crowd = Vec::new();
     while crowd.is_empty() && caller.world.now() < heal_at {

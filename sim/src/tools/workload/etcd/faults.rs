@@ -41,7 +41,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(4);
 const COMMAND_MAX: Duration = Duration::from_secs(2);
 
 /// Injects faults until the healing, if the plan allows additional faults.
-pub async fn harm_keyspace(mut caller: Caller, plan: &Plan) {
+pub async fn inject(mut caller: Caller, plan: &Plan) {
     let world = &caller.world.clone();
     // Split the keys from the log. A lagging node can then know the newest revision while its replica of the keys is
     // still catching up.

@@ -44,17 +44,17 @@ pub struct History {
     /// Whether a restore has started and has not succeeded.
     pub is_restore_open: bool,
     /// The first response that is wrong regardless of the rest of the history.
-    pub wrong_answer: Option<String>,
+    pub invalid_response: Option<String>,
 }
 
 pub struct Revision {
     pub events: Vec<Event>,
-    pub heard: Duration,
+    pub received: Duration,
 }
 
 /// A call on keys. A range, a put and a deletion count as a transaction of that one operation.
 pub struct Call {
-    pub asked: Duration,
+    pub sent: Duration,
     /// [`History::newest`] when the request was sent.
     pub newest: i64,
     /// [`History::compacted`] when the request was sent.
@@ -93,7 +93,7 @@ pub struct Restore {
 /// One watch on one stream.
 pub struct Watch {
     pub node: usize,
-    pub asked: Duration,
+    pub sent: Duration,
     pub request: WatchCreateRequest,
     /// The responses with events, and the progress notifications.
     pub responses: Vec<WatchResponse>,
@@ -116,7 +116,7 @@ pub struct Lease {
 
 impl History {
     /// Records that a client has seen `revision`.
-    pub fn hear(&mut self, revision: i64) {
+    pub fn observe(&mut self, revision: i64) {
         self.newest = self.newest.max(revision);
     }
 

@@ -98,7 +98,7 @@ pub async fn grant(caller: &mut Caller, ttl: i64) -> Option<(i64, Duration)> {
     let request = LeaseGrantRequest { id, ttl };
     let granted: LeaseResponse = caller.call("Lease/LeaseGrant", &request).await.ok()?;
     if granted.id != id || granted.ttl < request.ttl {
-        caller.note_wrong(format!("{granted:?} to {request:?}"));
+        caller.note_invalid(format!("{granted:?} to {request:?}"));
         return None;
     }
     let ttl = Duration::from_secs(granted.ttl as u64);
@@ -114,7 +114,7 @@ async fn time_to_live(caller: &mut Caller, id: i64, granted: Duration) {
         return caller.history.lock().miss_lease(id, caller.world.now());
     }
     if response.granted_ttl as u64 != granted.as_secs() || response.ttl > response.granted_ttl {
-        return caller.note_wrong(format!("{response:?} for a lease of {granted:?}"));
+        return caller.note_invalid(format!("{response:?} for a lease of {granted:?}"));
     }
     let mut history = caller.history.lock();
     let lease = history.leases.entry(id).or_default();
@@ -157,7 +157,7 @@ async fn revoke(caller: &mut Caller, id: i64) {
             let revision = revision_of(&response.header);
             lease.revoked = Some(sent);
             lease.gone_at_revision = Some(revision);
-            history.hear(revision);
+            history.observe(revision);
         }
         Err(status) if is_unknown(&status) => lease.revoked = Some(sent),
         Err(status) if status == Status::LEASE_NOT_FOUND => history.miss_lease(id, caller.world.now()),

@@ -4,11 +4,11 @@
 mod audit;
 mod caller;
 mod candidate;
+mod checker;
 mod crowd;
 mod faults;
 mod history;
 mod holder;
-mod judge;
 mod racer;
 mod requests;
 mod tools;
@@ -111,7 +111,7 @@ fn passes(world: &World, plan: &Plan, history: &Shared) -> bool {
     if may_be_torn(world) || history.lock().is_restore_open {
         return false;
     }
-    match judge::judge(&history.lock(), &fast_clocks(plan), world.knobs().etcd_retention) {
+    match checker::check(&history.lock(), &fast_clocks(plan), world.knobs().etcd_retention) {
         Ok(()) => true,
         Err((invariant, why)) => {
             world.record().violation(invariant, world.now(), format!("etcd: {why}"));
@@ -137,7 +137,7 @@ async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
     let mut watchers: Vec<_> = (0..WATCHERS).map(|number| Watcher::new(caller("watcher", number), number)).collect();
     let holders = if knobs.is_dense { 3 * HOLDERS } else { HOLDERS };
     let clients = join5(
-        join_all((0..world.knobs().etcd_clients).map(|number| requests::ask_until(caller("client", number), end_at))),
+        join_all((0..world.knobs().etcd_clients).map(|number| requests::send_until(caller("client", number), end_at))),
         join_all((0..holders).map(|number| holder::hold_until(caller("holder", number), end_at))),
         join_all(watchers.iter_mut().map(|watcher| watcher.watch_until(end_at))),
         OptionFuture::from(knobs.has_stalled_crowd.then(|| crowd::stall(caller("crowd", 0), plan.heal_at))),
@@ -146,8 +146,8 @@ async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
     let readers = if knobs.is_dense { LOCAL_READERS } else { 0 };
     join5(
         clients,
-        join_all((0..readers).map(|number| requests::read_at_laggards(caller("reader", number).patient(), end_at))),
-        faults::harm_keyspace(caller("nemesis", 0), &plan),
+        join_all((0..readers).map(|number| requests::read_at_laggards(caller("reader", number), end_at))),
+        faults::inject(caller("nemesis", 0), &plan),
         racer::delete_until_reserved(caller("racer", 1), open_write, end_at),
         OptionFuture::from(knobs.restores_keyspace.then(|| tools::restore(caller("restorer", 0), plan.heal_at))),
     )

@@ -62,7 +62,7 @@ pub fn draw_range(rng: &mut Rng) -> (Bytes, Bytes) {
 const READS_AT_LAGGARD: usize = 40;
 
 /// Sends random requests until `end_at`.
-pub async fn ask_until(mut caller: Caller, end_at: Duration) {
+pub async fn send_until(mut caller: Caller, end_at: Duration) {
     // Slow down if a few log rows fill a shard, because one more shard costs more to simulate than many requests.
     let is_dense = caller.world.knobs().get::<Etcd>().is_dense;
     let think_max = if caller.world.knobs().splits() && !is_dense { millis(900) } else { millis(300) };
@@ -79,7 +79,8 @@ pub async fn ask_until(mut caller: Caller, end_at: Duration) {
 }
 
 /// Whenever a node is paused, sends it back-to-back serializable reads while it resumes and catches up.
-pub async fn read_at_laggards(mut caller: Caller, end_at: Duration) {
+pub async fn read_at_laggards(caller: Caller, end_at: Duration) {
+    let mut caller = caller.with_long_timeout();
     let world = caller.world.clone();
     while world.now() < end_at {
         world.sleep(millis(100)).await;
@@ -154,17 +155,17 @@ async fn compact(caller: &mut Caller) {
     // Compact less often with many clients, or hardly any history would remain.
     let share = 4.0 / caller.world.knobs().etcd_clients as f64;
     let Some(logged) = logged.filter(|_| caller.rng.chance(share.min(1.0))) else { return };
-    let (revision, asked) = (draw_old_revision(caller).min(logged), caller.world.now());
+    let (revision, sent) = (draw_old_revision(caller).min(logged), caller.world.now());
     let request = CompactionRequest { revision, physical: caller.rng.chance(0.2) };
     let outcome = caller.call::<HeaderResponse>("KV/Compact", &request).await;
     let mut history = caller.history.lock();
     match outcome {
         Ok(_) => {
             history.compacted = history.compacted.max(revision);
-            history.compactions.push((revision, asked));
+            history.compactions.push((revision, sent));
             caller.world.record().count("etcd compactions", 1);
         }
-        Err(status) if is_unknown(&status) => history.compactions.push((revision, asked)),
+        Err(status) if is_unknown(&status) => history.compactions.push((revision, sent)),
         Err(status) if status == Status::COMPACTED => history.called_compacted.push((revision - 1, caller.world.now())),
         Err(_) => {}
     }
@@ -181,7 +182,7 @@ async fn write(caller: &mut Caller, values: &mut u64, has_long_values: bool) {
         Draw { rng: &mut caller.rng, client: &caller.name, values, newest, lease, unwritten, has_long_values }.write(0);
     if caller.op(op).await == Err(Status::LEASE_NOT_FOUND) {
         if lease == 0 {
-            return caller.note_wrong("a write without a lease misses its lease".into());
+            return caller.note_invalid("a write without a lease misses its lease".into());
         }
         caller.history.lock().miss_lease(lease, caller.world.now());
     }

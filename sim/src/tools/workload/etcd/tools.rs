@@ -46,7 +46,7 @@ pub async fn share(mut caller: Caller, end_at: Duration) {
             world.record().count("etcd keyspaces shared", 1);
             caller.login = (SHARER, SHARER);
             let limited = Caller::new(world, &caller.history, "limited sharer".into());
-            requests::ask_until(caller, end_at).await;
+            requests::send_until(caller, end_at).await;
             return stay_within_prefixes(limited, user).await;
         }
     }
@@ -78,7 +78,7 @@ async fn stay_within_prefixes(mut caller: Caller, mut user: Value) {
 
 /// Backs up the cluster, and a little later replaces the keyspace with that backup.
 pub async fn restore(caller: Caller, heal_at: Duration) {
-    let mut caller = caller.patient();
+    let mut caller = caller.with_long_timeout();
     let (world, env) = (&caller.world.clone(), &caller.env.clone());
     let nodes = Vec::from_iter((0..world.knobs().nodes).map(|node| world.client_address(node)));
     world.sleep_until(caller.rng.duration(heal_at / 4, heal_at / 2)).await;

@@ -14,8 +14,8 @@ use matrixkv::{
 
 use super::{
     caller::Caller,
+    checker::is_of_whole_log,
     history::{Revision, Watch, revision_of, revision_of_event},
-    judge::is_of_whole_log,
     requests::{REVISIONS_BACK, all_keys, draw_range},
 };
 use crate::knobs::{millis, pick};
@@ -48,7 +48,7 @@ pub struct Watcher {
 #[derive(Default)]
 struct Stream {
     /// Watches requested but not yet created, each with the newest revision known when it was requested.
-    asked: BTreeMap<i64, (Watch, i64)>,
+    requested: BTreeMap<i64, (Watch, i64)>,
     created: BTreeMap<i64, Watch>,
     /// The events received so far of a fragmented response.
     fragments: Vec<Event>,
@@ -133,7 +133,7 @@ impl Watcher {
 
     async fn open(&mut self) -> Option<Opened> {
         let mut stream = Stream::default();
-        let create = self.ask(&mut stream, self.request.clone());
+        let create = self.create_request(&mut stream, self.request.clone());
         let (first, requests, responses) = self.caller.stream("Watch/Watch", &create).await.ok()?;
         self.take(first, &mut stream).await.then_some((stream, requests, responses))
     }
@@ -168,9 +168,9 @@ impl Watcher {
         self.caller.history.lock().watches.extend(stream.created.into_values());
     }
 
-    fn ask(&self, stream: &mut Stream, request: WatchCreateRequest) -> WatchRequest {
-        let watch = Watch { node: 0, asked: self.caller.world.now(), request: request.clone(), responses: Vec::new() };
-        stream.asked.insert(request.watch_id, (watch, self.caller.history.lock().newest));
+    fn create_request(&self, stream: &mut Stream, request: WatchCreateRequest) -> WatchRequest {
+        let watch = Watch { node: 0, sent: self.caller.world.now(), request: request.clone(), responses: Vec::new() };
+        stream.requested.insert(request.watch_id, (watch, self.caller.history.lock().newest));
         WatchRequest { create_request: Some(request), ..WatchRequest::default() }
     }
 
@@ -181,11 +181,11 @@ impl Watcher {
         if stream.created.contains_key(&watch_id) {
             requests
                 .send(&WatchRequest { cancel_request: Some(WatchCancelRequest { watch_id }), ..Default::default() });
-        } else if !stream.asked.contains_key(&watch_id) {
+        } else if !stream.requested.contains_key(&watch_id) {
             // Start from now, from a past revision, or from a future one.
             let around = (newest + 4 - rng.below(2 * REVISIONS_BACK) as i64).max(2);
             let request = WatchCreateRequest { watch_id, start_revision: pick(rng, &[0, around]), ..draw_watch(rng) };
-            requests.send(&self.ask(stream, request));
+            requests.send(&self.create_request(stream, request));
         }
     }
 
@@ -193,10 +193,10 @@ impl Watcher {
     async fn take(&mut self, mut response: WatchResponse, stream: &mut Stream) -> bool {
         let (id, revision) = (response.watch_id, revision_of(&response.header));
         if response.created
-            && let Some((mut watch, newest)) = stream.asked.remove(&id)
+            && let Some((mut watch, newest)) = stream.requested.remove(&id)
         {
             if revision < newest {
-                self.caller.note_wrong(format!("{response:?} to a watch after revision {newest}"));
+                self.caller.note_invalid(format!("{response:?} to a watch after revision {newest}"));
             }
             if watch.request.start_revision == 0 {
                 watch.request.start_revision = revision + 1;
@@ -205,7 +205,7 @@ impl Watcher {
             return true;
         }
         if response.created || id != ALL && !stream.created.contains_key(&id) {
-            self.caller.note_wrong(format!("{response:?}, which is for no watch"));
+            self.caller.note_invalid(format!("{response:?}, which is for no watch"));
             return false;
         }
         if response.canceled {
@@ -219,7 +219,7 @@ impl Watcher {
             if !response.fragment {
                 response.events = std::mem::take(&mut stream.fragments);
                 let watches = stream.created.iter_mut().filter(|(own, _)| id == ALL || **own == id);
-                watches.for_each(|(id, watch)| self.hear(*id, watch, response.clone()));
+                watches.for_each(|(id, watch)| self.receive(*id, watch, response.clone()));
             }
             return true;
         }
@@ -229,15 +229,16 @@ impl Watcher {
         id != OWN
     }
 
-    fn hear(&mut self, id: i64, watch: &mut Watch, response: WatchResponse) {
-        let (mut history, heard) = (self.caller.history.lock(), self.caller.world.now());
+    fn receive(&mut self, id: i64, watch: &mut Watch, response: WatchResponse) {
+        let (mut history, received) = (self.caller.history.lock(), self.caller.world.now());
         if is_of_whole_log(&watch.request) {
             for events in response.events.chunk_by(|a, b| revision_of_event(a) == revision_of_event(b)) {
-                history.log.entry(revision_of_event(&events[0])).or_insert(Revision { events: events.into(), heard });
+                let revision = revision_of_event(&events[0]);
+                history.log.entry(revision).or_insert(Revision { events: events.into(), received });
             }
         }
         let reached = response.events.last().map_or(revision_of(&response.header), revision_of_event);
-        history.hear(reached);
+        history.observe(reached);
         if id == OWN {
             self.request.start_revision = self.request.start_revision.max(reached + 1);
         }
@@ -249,7 +250,7 @@ impl Watcher {
     /// does.
     async fn skip_compacted(&mut self, response: WatchResponse) {
         if response.compact_revision <= self.request.start_revision {
-            return self.caller.note_wrong(format!("{response:?} to {:?}", self.request));
+            return self.caller.note_invalid(format!("{response:?} to {:?}", self.request));
         }
         self.caller.world.record().count("etcd watches compacted", 1);
         let logged = self.caller.history.lock().log.contains_key(&response.compact_revision);

@@ -30,17 +30,17 @@ const ROUNDING: Duration = Duration::from_millis(2);
 
 /// Checks `history`, and fails with the first violation. `retention` is that of automatic compaction, or zero if it is
 /// off.
-pub fn judge(history: &History, clocks: &FastClocks, retention: Duration) -> Result<(), (Invariant, String)> {
-    let judge = Judge { history, clocks, retention, states: replay(history) };
+pub fn check(history: &History, clocks: &FastClocks, retention: Duration) -> Result<(), (Invariant, String)> {
+    let checker = Checker { history, clocks, retention, states: replay(history) };
     let of = |invariant| move |why| (invariant, why);
-    history.watches.iter().try_for_each(|watch| judge.watch(watch)).map_err(of(Invariant::Watch))?;
-    history.leases.iter().try_for_each(|(id, lease)| judge.lease(*id, lease)).map_err(of(Invariant::Keys))?;
-    history.calls.iter().try_for_each(|call| judge.call(call)).map_err(of(Invariant::Transactions))?;
-    judge.causes()?;
-    history.observations.iter().try_for_each(|it| judge.observation(it)).map_err(of(Invariant::Transactions))?;
-    history.restore.iter().try_for_each(|restore| judge.restore(restore)).map_err(of(Invariant::Backup))?;
-    judge.compactions().map_err(of(Invariant::Answer))?;
-    history.wrong_answer.clone().map_or(Ok(()), Err).map_err(of(Invariant::Answer))
+    history.watches.iter().try_for_each(|watch| checker.watch(watch)).map_err(of(Invariant::Watch))?;
+    history.leases.iter().try_for_each(|(id, lease)| checker.lease(*id, lease)).map_err(of(Invariant::Keys))?;
+    history.calls.iter().try_for_each(|call| checker.call(call)).map_err(of(Invariant::Transactions))?;
+    checker.causes()?;
+    history.observations.iter().try_for_each(|it| checker.observation(it)).map_err(of(Invariant::Transactions))?;
+    history.restore.iter().try_for_each(|restore| checker.restore(restore)).map_err(of(Invariant::Backup))?;
+    checker.compactions().map_err(of(Invariant::Answer))?;
+    history.invalid_response.clone().map_or(Ok(()), Err).map_err(of(Invariant::Answer))
 }
 
 /// Replays the log, and returns the keys at each revision for which they are known.
@@ -74,22 +74,22 @@ fn range_of(call: &Call) -> Option<&RangeRequest> {
     op.request_range.as_ref().filter(|_| call.request.compare.is_empty())
 }
 
-struct Judge<'a> {
+struct Checker<'a> {
     history: &'a History,
     clocks: &'a FastClocks,
     retention: Duration,
     states: BTreeMap<i64, Keys>,
 }
 
-impl Judge<'_> {
+impl Checker<'_> {
     /// Checks that an acknowledged call took effect after every revision seen before it was sent, and that its response
     /// matches the model at its revision.
     fn call(&self, call: &Call) -> Result<(), String> {
         let Ok(response) = &call.outcome else { return Ok(()) };
         let (revision, is_write) = (revision_of(&response.header), model::has_written(response));
         let wrong = |why: String| {
-            let (request, asked) = (brief(&call.request), show::time(call.asked));
-            Err(format!("{request}, sent at {asked}, is answered at revision {revision}, {why}"))
+            let (request, sent) = (brief(&call.request), show::time(call.sent));
+            Err(format!("{request}, sent at {sent}, is answered at revision {revision}, {why}"))
         };
         let before = revision - i64::from(is_write);
         if before < call.newest.max(1) && !range_of(call).is_some_and(|range| range.serializable) {
@@ -127,7 +127,7 @@ impl Judge<'_> {
         for (&revision, logged) in log.iter().filter(|(revision, _)| !acknowledged.contains(revision)) {
             let Some(before) = self.states.get(&(revision - 1)) else { continue };
             let lease = ended_lease(before, logged, revision).and_then(|id| leases.get_key_value(&id));
-            let early = lease.map(|(id, lease)| self.may_end(*id, lease, logged.heard));
+            let early = lease.map(|(id, lease)| self.may_end(*id, lease, logged.received));
             if early == Some(Ok(())) {
                 continue;
             }
@@ -230,9 +230,9 @@ impl Judge<'_> {
             let is_no_later = |response: &TxnResponse| revision_of(&response.header) <= revision;
             let current = calls.iter().filter(|call| !range_of(call).is_some_and(|range| range.serializable));
             let current = current.filter(|call| call.outcome.as_ref().is_ok_and(is_no_later));
-            let current_at = current.map(|call| call.asked).max().unwrap_or_default();
+            let current_at = current.map(|call| call.sent).max().unwrap_or_default();
             let is_old = !self.retention.is_zero() && self.may_have_passed(self.retention, current_at, at);
-            if !is_old && !compactions.iter().any(|(to, asked)| *to > revision && *asked <= at) {
+            if !is_old && !compactions.iter().any(|(to, sent)| *to > revision && *sent <= at) {
                 let [at, current_at] = [at, current_at].map(show::time);
                 return Err(format!("revision {revision} is compacted at {at}, and had no successor at {current_at}"));
             }
@@ -242,9 +242,9 @@ impl Judge<'_> {
 
     /// Checks that each response has exactly the events since the previous response, up to its own last event or, for a
     /// progress notification, up to its revision.
-    fn watch(&self, Watch { node, asked, request, responses }: &Watch) -> Result<(), String> {
+    fn watch(&self, Watch { node, sent, request, responses }: &Watch) -> Result<(), String> {
         let wrong =
-            |why: String| Err(format!("{}, sent to node{node} at {}, gets {why}", brief(request), show::time(*asked)));
+            |why: String| Err(format!("{}, sent to node{node} at {}, gets {why}", brief(request), show::time(*sent)));
         // The revision at which a restored keyspace continues has no events, and a watch may start there.
         let restored = self.history.restore.as_ref().map(|restore| restore.revision);
         let mut next = request.start_revision + i64::from(restored == Some(request.start_revision));
@@ -264,10 +264,10 @@ impl Judge<'_> {
                 return wrong(format!("{what} without all revisions since {next}"));
             }
             for (&revision, logged) in logged {
-                let heard: Vec<_> = response.events.iter().filter(|it| revision_of_event(it) == revision).collect();
+                let received: Vec<_> = response.events.iter().filter(|it| revision_of_event(it) == revision).collect();
                 let expected: Vec<_> = logged.events.iter().filter_map(|event| as_watched(request, event)).collect();
-                if !expected.iter().eq(heard.iter().copied()) {
-                    return wrong(format!("{what} with {} in place of {}", brief(&heard), brief(&expected)));
+                if !expected.iter().eq(received.iter().copied()) {
+                    return wrong(format!("{what} with {} in place of {}", brief(&received), brief(&expected)));
                 }
             }
             next = next.max(last + 1);
@@ -341,11 +341,11 @@ mod tests {
     use super::*;
 
     /// Checks a watch from `start_revision` that gets one event, in a keyspace that was restored as revision 100.
-    fn judge_watch(start_revision: i64, mod_revision: i64) -> Result<(), String> {
+    fn check_watch(start_revision: i64, mod_revision: i64) -> Result<(), String> {
         let kv = KeyValue { key: "k".into(), mod_revision, ..KeyValue::default() };
         let events = vec![Event { kv: Some(kv), ..Event::default() }];
         let history = History {
-            log: [(mod_revision, Revision { events: events.clone(), heard: Duration::ZERO })].into(),
+            log: [(mod_revision, Revision { events: events.clone(), received: Duration::ZERO })].into(),
             restore: Some(Restore { backed_up: 2..=2, ended: Duration::ZERO, revision: 100, keys: None }),
             ..History::default()
         };
@@ -353,15 +353,15 @@ mod tests {
         let request = WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
         let responses = vec![WatchResponse { events, ..WatchResponse::default() }];
         let clocks = &FastClocks::default();
-        let judge = Judge { history: &history, clocks, retention: Duration::ZERO, states: BTreeMap::new() };
-        judge.watch(&Watch { node: 0, asked: Duration::ZERO, request, responses })
+        let checker = Checker { history: &history, clocks, retention: Duration::ZERO, states: BTreeMap::new() };
+        checker.watch(&Watch { node: 0, sent: Duration::ZERO, request, responses })
     }
 
     #[test]
     fn a_watch_lacks_no_revision_but_that_of_a_restore() {
-        assert_eq!(judge_watch(100, 101), Ok(()));
+        assert_eq!(check_watch(100, 101), Ok(()));
         for (start, event) in [(100, 100), (100, 102), (99, 101), (101, 102)] {
-            assert!(judge_watch(start, event).is_err(), "a watch from {start} may begin with {event}");
+            assert!(check_watch(start, event).is_err(), "a watch from {start} may begin with {event}");
         }
     }
 }
