@@ -1,4 +1,4 @@
-//! Checks linearizability and durability against the [sequential model](super::cluster::changes). Each read, scan,
+//! Checks linearizability and durability against the [sequential model](super::cluster::Rows). Each read, scan,
 //! export and backup must match the model at some point during its request. An acknowledged write is in the model
 //! exactly once, a refused write never, and any other write at most once.
 //!
@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     ClusterModel, Invariant, Past, Violation,
-    cluster::changes::{Applied, Change, Changes, Content},
+    cluster::changes::{Applied, Change, Content},
 };
 use crate::{history::Outcome, show};
 
@@ -91,7 +91,6 @@ type Spans = Vec<RangeInclusive<Duration>>;
 /// The model, with a cache of each key's changes in order.
 struct Model<'a> {
     cluster: &'a ClusterModel,
-    changes: &'a Changes,
     /// Keys whose changes are lost on purpose.
     unknown: &'a KeyRange,
     ordered: BTreeMap<Bytes, Vec<Applied>>,
@@ -119,7 +118,7 @@ impl Requests {
     /// Returns a violation for each request that the model cannot explain, in order of time. The keys in `unknown` are
     /// not checked.
     pub fn judge(&self, cluster: &ClusterModel, unknown: &KeyRange) -> Vec<Violation> {
-        let mut model = Model { cluster, changes: &cluster.changes, unknown, ordered: BTreeMap::new() };
+        let mut model = Model { cluster, unknown, ordered: BTreeMap::new() };
         let mut wrong = Vec::new();
         // If the cluster was restored from snapshots, the client history starts earlier than the model. Skip that part.
         for read in self.reads.iter().filter(|read| *read.during.start() >= cluster.skew_ended) {
@@ -140,20 +139,21 @@ impl Requests {
 
 impl Model<'_> {
     fn of_key(&mut self, key: &Bytes) -> Option<&[Applied]> {
+        let rows = &self.cluster.rows;
         let is_known = match self.cluster.intents.past {
             Past::Known => true,
-            Past::Unknown => self.changes.keys(&KeyRange::of_key(key)).next().is_some(),
+            Past::Unknown => rows.changed_keys(&KeyRange::of_key(key)).next().is_some(),
             Past::Skewed | Past::Diverged | Past::Forked => false,
         };
-        if !is_known || self.unknown.contains(key) || self.changes.was_recovered(key) {
+        if !is_known || self.unknown.contains(key) || rows.was_recovered(key) {
             return None;
         }
-        Some(self.ordered.entry(key.clone()).or_insert_with(|| self.changes.of_key(key)))
+        Some(self.ordered.entry(key.clone()).or_insert_with(|| rows.changes_of(key)))
     }
 
     fn judge_read(&mut self, read: &Read) -> Result<(), String> {
         let mut moments = vec![read.during.clone()];
-        let missing = self.changes.keys(&read.range).filter(|key| !read.rows.contains_key(*key));
+        let missing = self.cluster.rows.changed_keys(&read.range).filter(|key| !read.rows.contains_key(*key));
         for key in read.rows.keys().chain(missing) {
             let (found, Some(changes)) = (read.rows.get(key).copied(), self.of_key(key)) else { continue };
             let (found, has_ttl) = (found.map(|(hash, _)| hash), found.and_then(|(_, has_ttl)| has_ttl));
@@ -226,10 +226,9 @@ fn overlap(these: &[RangeInclusive<Duration>], those: &[RangeInclusive<Duration>
 }
 
 fn explain(key: &[u8], changes: &[Applied], found: Option<u64>, asked: Duration) -> String {
-    let describe = |Applied { change, at, .. }: &Applied| format!("the {change} at {}", show::time(*at));
-    let last = changes.iter().rfind(|applied| applied.at < asked).map_or("none".into(), describe);
+    let last = changes.iter().rfind(|applied| applied.at < asked).map_or("none".into(), Applied::to_string);
     let has = match changes.iter().find(|applied| found.is_some() && applied.content.hash == found) {
-        Some(applied) => format!("has the value of {} for", describe(applied)),
+        Some(applied) => format!("has the value of {applied} for"),
         None if found.is_some() => "has a value that was never written to".into(),
         None => "lacks".into(),
     };

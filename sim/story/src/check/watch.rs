@@ -79,9 +79,10 @@ struct Follower<'a> {
 
 impl Watched {
     /// Checks the events of the watch. It must have received every change that was applied before `due`.
-    pub fn judge(&self, ClusterModel { changes, histories, .. }: &ClusterModel, due: Duration) -> Result<(), Wrong> {
+    pub fn judge(&self, ClusterModel { rows, histories, .. }: &ClusterModel, due: Duration) -> Result<(), Wrong> {
         // Collect the indexes of each key's events, and of the events that may affect any key.
-        let mut of_keys: BTreeMap<_, Vec<usize>> = changes.keys(&self.range).map(|key| (key, Vec::new())).collect();
+        let mut of_keys: BTreeMap<_, Vec<usize>> =
+            rows.changed_keys(&self.range).map(|key| (key, Vec::new())).collect();
         let mut of_all = Vec::new();
         for (place, (at, heard)) in self.heard.iter().enumerate() {
             let (is_inside, places) = match heard {
@@ -98,7 +99,7 @@ impl Watched {
         let faults = known.filter_map(|(key, mut places)| {
             places.extend(&of_all);
             places.sort_unstable();
-            self.judge_key(key, &places, &changes.of_key(key), histories, due).err()
+            self.judge_key(key, &places, &rows.changes_of(key), histories, due).err()
         });
         faults.min_by_key(|wrong| matches!(wrong, Wrong::Behind(_))).map_or(Ok(()), Err)
     }
@@ -156,10 +157,9 @@ impl Watched {
 
 /// Describes the change before `place`, and the first changes from there on.
 fn around(changes: &[Applied], place: usize) -> String {
-    let describe = |Applied { change, at, .. }: &Applied| format!("the {change} at {}", show::time(*at));
-    let last = place.checked_sub(1).map_or("no change".into(), |last| describe(&changes[last]));
-    let due = show::list(changes[place..].iter().take(SHOWN_MAX).map(describe));
-    format!("it has come to {last}, and the replicas went on with {}", if due.is_empty() { "nothing" } else { &due })
+    let last = place.checked_sub(1).map_or("no change".into(), |last| changes[last].to_string());
+    let due = show::list(changes[place..].iter().take(SHOWN_MAX).map(Applied::to_string));
+    format!("it has come to {last}, and the replicas went on with {due}")
 }
 
 impl Follower<'_> {
@@ -227,8 +227,7 @@ mod tests {
     fn judge_after_loss(second: u64, lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
         let (at, mut histories, places) = (Duration::from_secs, Histories::default(), Vec::from_iter(0..heard.len()));
         histories.fact(0, at(second), &TraceEvent::RecoveryForced { range: KeyRange::all(), epoch: Epoch::FIRST });
-        let applied =
-            |(second, change)| Applied { change, at: at(second), is_doubtful: false, content: Default::default() };
+        let applied = |(second, change)| Applied::new(change, at(second), Epoch::FIRST);
         let changes: Vec<_> = (1..).zip([Put(1), Put(2), Delete, Put(4)]).map(applied).collect();
         let heard = heard.iter().map(|heard| (at(9), heard.clone())).collect();
         let (asked, began) = (at(3) / 2, at(5) / 2);

@@ -1,24 +1,26 @@
-//! The sequential model: the committed changes of all keys in order, built from the trace events of the replicas that
-//! applied them. [`crate::check::reads`] compares the clients' reads and writes with it, and [`crate::check::watch`]
-//! their watch events.
+//! A committed change of a key, as clients can observe it. [`crate::check::reads`] compares the clients' reads and
+//! writes with these changes, and [`crate::check::watch`] their watch events.
 
-use std::{collections::BTreeMap, fmt, ops::Bound, time::Duration};
+use std::{fmt, time::Duration};
 
-use bytes::Bytes;
-use matrixkv::types::{KeyRange, RowChange, RowChangeCause, ShardId, TraceEvent};
+use matrixkv::types::{Epoch, RowChange, RowChangeCause};
 
-use super::rows::Place;
+use crate::show;
 
 /// A change of one key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 pub enum Change {
     /// The key gets a value with this version.
+    #[strum(to_string = "put of version {0}")]
     Put(u64),
     /// A client deletes the key's value.
+    #[strum(to_string = "delete")]
     Delete,
     /// The key expires.
+    #[strum(to_string = "expiry")]
     Expire,
     /// A range that contains the key is deleted, whether or not the key has a value.
+    #[strum(to_string = "range deletion")]
     DeleteRange,
 }
 
@@ -30,6 +32,10 @@ pub(crate) struct Applied {
     /// Whether the change may have been lost in a quorum loss.
     pub is_doubtful: bool,
     pub content: Content,
+    /// The quorum loss count of the key's shard.
+    pub losses: u64,
+    /// A bit for each node that has applied the change.
+    nodes: u64,
 }
 
 /// The content of a key after a change.
@@ -43,120 +49,45 @@ pub(crate) struct Content {
     pub is_of_transaction: bool,
 }
 
-/// The reports of one change.
-#[derive(Clone)]
-struct Reports {
-    at: Duration,
-    losses: u64,
-    /// A bit for each node that has applied it.
-    nodes: u64,
-    content: Content,
-}
-
-/// All changes.
-#[derive(Clone, Default)]
-pub(crate) struct Changes {
-    of_keys: BTreeMap<Bytes, BTreeMap<Place, (Change, Reports)>>,
-    of_ranges: BTreeMap<(Place, ShardId), (KeyRange, Reports)>,
-    /// The forced recoveries: the key range, the shard's quorum loss count before the recovery, and the node whose
-    /// replica was used.
-    recoveries: Vec<(KeyRange, u64, usize)>,
-}
-
 impl Change {
-    fn of(RowChange { cause, before, after, .. }: &RowChange) -> Option<Change> {
-        match (cause, after.version) {
-            _ if before.version == after.version => None,
-            (RowChangeCause::RangeTombstoneSweep, _) => None,
-            (RowChangeCause::Expiry, _) => Some(Change::Expire),
-            (_, Some(version)) => Some(Change::Put(version)),
-            (_, None) => Some(Change::Delete),
-        }
-    }
-
     /// Returns the version of the key's value after this change.
     pub fn version(self) -> Option<u64> {
         if let Change::Put(version) = self { Some(version) } else { None }
     }
 }
 
-impl fmt::Display for Change {
+impl Applied {
+    /// Creates a change that leaves no value, and that no node has applied yet.
+    pub fn new(change: Change, at: Duration, epoch: Epoch) -> Applied {
+        let losses = epoch.quorum_loss_count();
+        Applied { change, at, is_doubtful: false, content: Content::default(), losses, nodes: 0 }
+    }
+
+    /// Returns the change that clients observe when `row` changes. A lock or a sweep is invisible to them.
+    pub(super) fn of_row(row: &RowChange, at: Duration) -> Option<Applied> {
+        let change = match (row.cause, row.after.version) {
+            _ if row.before.version == row.after.version => return None,
+            (RowChangeCause::RangeTombstoneSweep, _) => return None,
+            (RowChangeCause::Expiry, _) => Change::Expire,
+            (_, Some(version)) => Change::Put(version),
+            (_, None) => Change::Delete,
+        };
+        let is_of_transaction = matches!(row.cause, RowChangeCause::Transaction { .. });
+        let content = Content { hash: row.value_hash, has_ttl: row.after.expiry.is_some(), is_of_transaction };
+        Some(Applied { content, ..Applied::new(change, at, row.epoch) })
+    }
+
+    pub(super) fn add_node(&mut self, node: usize) {
+        self.nodes |= 1 << (node % 64);
+    }
+
+    pub(super) fn has_node(&self, node: usize) -> bool {
+        self.nodes & (1 << (node % 64)) != 0
+    }
+}
+
+impl fmt::Display for Applied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Change::Put(version) => write!(f, "put of version {version}"),
-            Change::Delete => f.write_str("delete"),
-            Change::Expire => f.write_str("expiry"),
-            Change::DeleteRange => f.write_str("range deletion"),
-        }
-    }
-}
-
-fn bit(node: usize) -> u64 {
-    1 << (node % 64)
-}
-
-impl Changes {
-    /// Records a trace event of `node`.
-    pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
-        match fact {
-            TraceEvent::RowChanged { index, command, step, change: row, .. } => {
-                let Some(change) = Change::of(row) else { return };
-                let is_of_transaction = matches!(row.cause, RowChangeCause::Transaction { .. });
-                let content = Content { hash: row.value_hash, has_ttl: row.after.expiry.is_some(), is_of_transaction };
-                let reports = Reports { at, losses: row.epoch.quorum_loss_count(), nodes: 0, content };
-                let of_key = self.of_keys.entry(row.key.clone()).or_default();
-                of_key.entry(Place::of_change(*index, *command, *step, row)).or_insert((change, reports)).1.nodes |=
-                    bit(node);
-            }
-            TraceEvent::RangeDeleted { shard, index, command, epoch, range, .. } => {
-                let reports = Reports { at, losses: epoch.quorum_loss_count(), nodes: 0, content: Content::default() };
-                let key = (Place::of_command(*epoch, *index, *command), *shard);
-                self.of_ranges.entry(key).or_insert((range.clone(), reports)).1.nodes |= bit(node);
-            }
-            TraceEvent::RecoveryForced { range, epoch } => {
-                self.recoveries.push((range.clone(), epoch.quorum_loss_count(), node))
-            }
-            _ => {}
-        }
-    }
-
-    /// Returns the keys in `range` that have ever changed.
-    pub fn keys(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
-        let from = self.of_keys.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
-        from.map(|(key, _)| key).take_while(|key| range.contains(key))
-    }
-
-    /// Returns whether a range deletion in `(after, until]` covers `key`.
-    pub fn is_deleted(&self, key: &[u8], after: Place, until: Place) -> bool {
-        let since = self.of_ranges.range((after, ShardId(u64::MAX))..);
-        since.take_while(|((place, _), _)| *place <= until).any(|(_, (range, _))| range.contains(key))
-    }
-
-    pub fn forget_recoveries(&mut self) {
-        self.recoveries.clear();
-    }
-
-    /// Returns whether the shard of `key` has ever been recovered from a quorum loss.
-    pub fn was_recovered(&self, key: &[u8]) -> bool {
-        self.recoveries.iter().any(|(range, ..)| range.contains(key))
-    }
-
-    /// Returns the changes of `key`, in order.
-    pub fn of_key(&self, key: &[u8]) -> Vec<Applied> {
-        let own = self.of_keys.get(key).into_iter().flatten().map(|(place, (change, by))| (*place, *change, by));
-        let ranges = self.of_ranges.iter().filter(|(_, (range, _))| range.contains(key));
-        let mut all: Vec<_> =
-            own.chain(ranges.map(|((place, _), (_, by))| (*place, Change::DeleteRange, by))).collect();
-        all.sort_by_key(|(place, ..)| *place);
-        let mut applied: Vec<_> = all
-            .iter()
-            .map(|(_, change, by)| Applied { change: *change, at: by.at, is_doubtful: false, content: by.content })
-            .collect();
-        for (_, losses, node) in self.recoveries.iter().filter(|(range, ..)| range.contains(key)) {
-            let before_loss = applied.iter_mut().zip(&all).rev().skip_while(|(_, (.., by))| by.losses > *losses);
-            let missed = before_loss.take_while(|(_, (.., by))| by.nodes & bit(*node) == 0);
-            missed.for_each(|(applied, _)| applied.is_doubtful = true);
-        }
-        applied
+        write!(f, "the {} at {}", self.change, show::time(self.at))
     }
 }

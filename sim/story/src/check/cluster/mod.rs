@@ -19,10 +19,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::{KeyRange, ReplicaId, Shard, ShardId, TraceEvent};
 
-pub(super) use self::rows::{Left, Place};
+pub(super) use self::rows::{Left, Place, Recovery, Rows};
 use self::{
-    changes::Changes, clocks::Clocks, copies::Copies, folders::Folders, histories::Histories, progress::Progress,
-    removals::Removals, rivals::Rivals, rows::Rows,
+    clocks::Clocks, copies::Copies, folders::Folders, histories::Histories, progress::Progress, removals::Removals,
+    rivals::Rivals,
 };
 pub use self::{
     intents::{Intents, Past},
@@ -62,7 +62,6 @@ pub struct ClusterModel {
     pub clocks: Clocks,
     /// Counts of trace events.
     pub tally: Tally,
-    pub(super) changes: Changes,
     removals: Removals,
     /// Since when the cluster has been calm: fully replicated, with no further fault to come.
     pub(super) calm_since: Option<Duration>,
@@ -108,14 +107,14 @@ impl ClusterModel {
     /// `unknown` and those of recovered shards, which may have lost that change.
     pub fn expiring_key(&self, ttl: Duration, unknown: &KeyRange) -> Option<String> {
         let mut keys = self.rows.expiring(ttl.as_millis() as u64);
-        keys.find(|key| !unknown.contains(key) && !self.changes.was_recovered(key)).map(|key| show::bytes(key))
+        keys.find(|key| !unknown.contains(key) && !self.rows.was_recovered(key)).map(|key| show::bytes(key))
     }
 
     /// Returns the time of the last event up to `until` that may have delayed the expiry of `key`: a change of that
     /// key, or an election, split or merge of any shard. Events count even if the cluster was not calm.
     pub fn ttl_runs_steadily_since(&self, key: &[u8], until: Duration) -> Duration {
         let stops = self.clocks.stops.iter().filter(|(_, keys)| keys.is_some()).map(|(at, _)| *at);
-        let changes = self.changes.of_key(key).into_iter().map(|change| change.at);
+        let changes = self.rows.changes_of(key).into_iter().map(|change| change.at);
         stops.chain(changes).filter(|at| *at <= until).max().unwrap_or(until)
     }
 
@@ -151,10 +150,9 @@ impl ClusterModel {
         // Update the shards only now, because the two calls above compare the event with the previous shards.
         self.shards.fact(node, fact);
         self.terms.fact(node, fact);
-        self.rows.fact(fact);
+        self.rows.fact(node, at, fact);
         self.histories.fact(node, at, fact);
         self.tally.fact(fact);
-        self.changes.fact(node, at, fact);
         self.removals.fact(node, at, fact);
         self.progress.fact(node, fact);
         self.rivals.fact(node, at, fact);
@@ -189,7 +187,7 @@ impl ClusterModel {
         self.skew_ended = at;
         self.intents.past = Past::Unknown;
         self.shards.forget_dead();
-        self.changes.forget_recoveries();
+        self.rows.end_skew();
     }
 
     pub(super) fn lost_shard(&mut self, shard: ShardId) {

@@ -12,42 +12,22 @@
 //! - A write with an id is applied at most once in ten minutes of shard time.
 //! - While a key is locked, only the lock owner changes its content.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use matrixkv::types::{KeyRange, ReplicaId, RowChange, RowChangeCause, ShardId, TraceEvent, TracedRowSummary};
+use matrixkv::types::{ReplicaId, RowChange, RowChangeCause, ShardId, TraceEvent, TracedRowSummary};
 
 use super::{Check, Found, Invariant, Seen};
-use crate::{check::cluster::Place, show};
+use crate::{
+    check::cluster::{Place, Rows},
+    show,
+};
 
 /// How long a key remembers the id of a write, as promised in docs/reference/limits.md.
 const REMEMBERED_MILLIS: u64 = 10 * 60_000;
 
 /// The bytes that precede the transaction id in the key of a primary lock.
 pub(crate) const PRIMARY_LOCK_MARK: &[u8] = b"!txn.";
-
-/// The commands that affect whole key ranges.
-#[derive(Clone, Default)]
-struct RangeCommands {
-    /// The range deletions, each with the quorum loss count of its shard.
-    deletions: BTreeMap<(Place, ShardId), (KeyRange, u64)>,
-    /// The key ranges of the frozen shards, by final epoch version and shard.
-    frozen: BTreeMap<(u64, ShardId), KeyRange>,
-}
-
-impl RangeCommands {
-    /// Returns the shard's quorum loss count for each range deletion that covers `key` and lies in `(after, until]`.
-    fn deletions(&self, key: &[u8], after: Place, until: Place) -> impl Iterator<Item = u64> {
-        let between = self.deletions.range((after, ShardId(u64::MAX))..).take_while(move |((at, _), _)| *at <= until);
-        between.filter(move |(_, (range, _))| range.contains(key)).map(|(_, (_, losses))| *losses)
-    }
-
-    /// Returns whether a merge moved `key` to another shard's clock between two changes.
-    fn has_moved(&self, key: &[u8], after: Place, before: Place) -> bool {
-        let since = self.frozen.range((after.epoch_version, ShardId(0))..);
-        since.take_while(|((version, _), _)| *version < before.epoch_version).any(|(_, range)| range.contains(key))
-    }
-}
 
 /// One change of a key, as applied by the first replica that reported it.
 #[derive(Clone)]
@@ -77,25 +57,14 @@ struct Chain {
 #[derive(Clone, Default)]
 pub struct Keys {
     chains: BTreeMap<Bytes, Chain>,
-    commands: RangeCommands,
-    /// The epoch version and id of each shard that a replica has reported as frozen. That report follows all the
-    /// shard's changes, so no new change may appear.
-    closed: BTreeSet<(u64, ShardId)>,
-    /// The key ranges of forced recoveries, each with the quorum loss count before the recovery. A recovering replica
-    /// applies entries that may never have been committed.
-    recovered: Vec<(KeyRange, u64)>,
 }
 
 impl Check for Keys {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         match *fact {
-            TraceEvent::RecoveryForced { ref range, epoch } => {
-                self.recovered.push((range.clone(), epoch.quorum_loss_count()));
-                None
-            }
             TraceEvent::RowChanged { shard, replica, index, command, step, ref change } => {
                 let place = Place::of_change(index, command, step, change);
-                if self.is_doubtful(change) {
+                if model.rows.precedes_recovery(change) {
                     return None;
                 }
                 let chain = self.chains.entry(change.key.clone()).or_default();
@@ -105,18 +74,18 @@ impl Check for Keys {
                 {
                     chain.links.clear();
                 }
-                let is_late = self.closed.contains(&(place.epoch_version, shard)) && !chain.links.contains_key(&place);
+                // The report of a freeze follows all changes of its shard, so no new change may appear.
+                let is_late = model.rows.is_frozen(shard, place) && !chain.links.contains_key(&place);
                 let (invariant, what) = match is_late {
                     true => (Invariant::Keys, "changes it although its shard is frozen".into()),
-                    false => chain.add(shard, replica, place, change, &self.commands)?,
+                    false => chain.add(shard, replica, place, change, &model.rows)?,
                 };
                 let key = show::bytes(&change.key);
                 Some((invariant, format!("{shard}, key {key}, index {index}: {replica} on node{node} {what}")))
             }
             TraceEvent::RangeDeleted { shard, index, command, epoch, ref range, .. } => {
                 let place = Place::of_command(epoch, index, command);
-                if self.commands.deletions.insert((place, shard), (range.clone(), epoch.quorum_loss_count())).is_some()
-                {
+                if model.rows.has_deletion(shard, place) {
                     return None;
                 }
                 let key =
@@ -124,21 +93,12 @@ impl Check for Keys {
                 let message = format!("{shard}, index {index}: node{node} deletes the held key {}", show::bytes(key));
                 Some((Invariant::Transactions, message))
             }
-            TraceEvent::ShardFrozen { shard: ref right, .. } | TraceEvent::ShardMerging { ref right, .. } => {
-                self.commands.frozen.insert((right.epoch.version, right.id), right.range.clone());
-                self.closed.insert((right.epoch.version, right.id));
-                None
-            }
             _ => None,
         }
     }
 }
 
 impl Keys {
-    fn is_doubtful(&self, RowChange { key, epoch, .. }: &RowChange) -> bool {
-        self.recovered.iter().any(|(range, losses)| epoch.quorum_loss_count() <= *losses && range.contains(key))
-    }
-
     /// Returns the first key for which the two replicas produced different rows when they applied the entry at `index`.
     pub(super) fn first_difference(&self, shard: ShardId, index: u64, replicas: [ReplicaId; 2]) -> Option<&Bytes> {
         let differs = |(place, link): (&Place, &Link)| {
@@ -153,14 +113,7 @@ impl Keys {
 impl Chain {
     /// Checks a change and adds it to the chain. The change of a diverged replica is not added, so that the other
     /// replicas are not compared with it.
-    fn add(
-        &mut self,
-        shard: ShardId,
-        replica: ReplicaId,
-        place: Place,
-        change: &RowChange,
-        commands: &RangeCommands,
-    ) -> Found {
+    fn add(&mut self, shard: ShardId, replica: ReplicaId, place: Place, change: &RowChange, rows: &Rows) -> Found {
         let (losses, time, after) = (change.epoch.quorum_loss_count(), change.shard_time_millis, change.after);
         // The last changes before a quorum loss may be lost, so do not compare across one.
         let before = self.links.range(..place).next_back().filter(|(_, link)| link.losses == losses);
@@ -171,7 +124,7 @@ impl Chain {
             return Some((Invariant::Applied, what));
         }
         let time_before = before.map(|(_, link)| link.time);
-        let has_moved = before.is_some_and(|(earlier, _)| commands.has_moved(&change.key, *earlier, place));
+        let has_moved = before.is_some_and(|(earlier, _)| rows.has_moved(&change.key, *earlier, place));
         let (was_locked, is_locked) = (before.is_some_and(|(_, link)| link.is_locked), change.is_locked);
         let is_new = self.links.last_key_value().is_none_or(|(last, _)| *last < place);
         let link =
@@ -191,20 +144,20 @@ impl Chain {
         let broken = [
             judge_time(change, time_before.filter(|_| !has_moved)),
             judge_merge(change, time_before, was_locked),
-            self.judge_deleted(place, change, commands),
+            self.judge_deleted(place, change, rows),
             self.judge_id(change),
             self.judge_version(change),
         ];
         broken.into_iter().flatten().next().map(|what| (Invariant::Keys, what))
     }
 
-    fn judge_deleted(&mut self, place: Place, change: &RowChange, commands: &RangeCommands) -> Option<String> {
+    fn judge_deleted(&mut self, place: Place, change: &RowChange, rows: &Rows) -> Option<String> {
         let RowChange { key, epoch, cause, before, after, .. } = change;
         let written = self.written;
         if before.version != after.version {
             self.written = after.version.map(|_| place);
         }
-        let mut deletions = commands.deletions(key, written?, Place { is_own: true, ..place });
+        let mut deletions = rows.deletions(key, written?, Place { is_own: true, ..place });
         match cause {
             RowChangeCause::Merge => None,
             RowChangeCause::RangeTombstoneSweep => {
@@ -212,7 +165,7 @@ impl Chain {
             }
             // A deletion from before a quorum loss may have been lost.
             _ => deletions
-                .any(|losses| losses == epoch.quorum_loss_count())
+                .any(|deletion| deletion.losses == epoch.quorum_loss_count())
                 .then(|| format!("finds {} after its range was deleted", describe(*before))),
         }
     }
@@ -295,7 +248,7 @@ fn describe(TracedRowSummary { hash, version, expiry, .. }: TracedRowSummary) ->
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, Shard};
+    use matrixkv::types::{Epoch, KeyRange, Shard};
 
     use super::*;
     use crate::check::online::tests::Rig;

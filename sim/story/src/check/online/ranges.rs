@@ -15,10 +15,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv::types::{Epoch, KeyRange, ReplicaId, Shard, ShardId, StoreId, TraceEvent};
+use matrixkv::types::{ReplicaId, Shard, ShardId, StoreId, TraceEvent};
 
-use super::{Check, Found, Invariant, Past, ReplicaKey, Seen};
-use crate::{check::cluster::Shards, show};
+use super::{Check, ClusterModel, Found, Invariant, Past, ReplicaKey, Seen};
+use crate::{
+    check::cluster::{Recovery, Rows, Shards},
+    show,
+};
 
 /// The history of replicas and ranges, which the model does not keep.
 #[derive(Clone, Default)]
@@ -29,8 +32,6 @@ pub struct Ranges {
     successors: BTreeSet<ReplicaKey>,
     /// Replicas that a later membership of their shard omitted.
     removed: BTreeSet<ReplicaId>,
-    /// The node, epoch and key range of each replica whose rows a recovery has used.
-    sources: Vec<(usize, Epoch, KeyRange)>,
     /// The number of range changes that have been checked.
     judged: u64,
     covered: bool,
@@ -63,11 +64,7 @@ impl Check for Ranges {
             TraceEvent::Merged { replica, left, right, .. } => {
                 self.judge_descriptor(shards, right).or_else(|| self.described(shards, node, *replica, left))
             }
-            TraceEvent::RecoveryForced { range, epoch } => {
-                self.sources.push((node, *epoch, range.clone()));
-                None
-            }
-            TraceEvent::ReplicaDestroyed { shard, replica } => self.destroy(shards, (node, *shard, *replica)),
+            TraceEvent::ReplicaDestroyed { shard, replica } => self.destroy(model, (node, *shard, *replica)),
             _ => None,
         };
         found.map(|message| (Invariant::Ranges, message))
@@ -123,7 +120,7 @@ impl Ranges {
             .then(|| format!("{replica} of {shard} comes back on node{node} after it was destroyed"))
     }
 
-    fn destroy(&mut self, shards: &Shards, key: ReplicaKey) -> Option<String> {
+    fn destroy(&mut self, ClusterModel { shards, rows, .. }: &ClusterModel, key: ReplicaKey) -> Option<String> {
         let (node, shard, replica) = key;
         self.destroyed.insert(key);
         let newest = shards.newest(shard).filter(|_| !shards.is_absorbed(shard))?;
@@ -131,22 +128,8 @@ impl Ranges {
         // belong to a replica on another node.
         let is_elsewhere =
             shards.living().iter().any(|((home, id), other)| *home != node && (*id, *other) == (shard, replica));
-        let is_member = newest.peer(replica).is_some() && !is_elsewhere && !self.saves_other_half(shards, key, newest);
+        let is_member = newest.peer(replica).is_some() && !is_elsewhere && !saves_other_half(shards, rows, key, newest);
         is_member.then(|| format!("{replica} on node{node} is destroyed, and is a member: {}", show::shard(newest)))
-    }
-
-    /// Returns whether `shard` has lost its quorum, and a recovery uses the replica `key`, which missed a split. That
-    /// replica is destroyed first, to recover the keys that were split off. The shard then continues with another one.
-    fn saves_other_half(&self, shards: &Shards, key: ReplicaKey, shard: &Shard) -> bool {
-        let lost = shards.lost_voters(shard);
-        // The recovery first applies the rest of the log, which may change the members. So compare only the version.
-        let is_source = |(node, epoch, range): &(usize, Epoch, KeyRange)| {
-            *node == key.0
-                && shards.epoch_of(key).is_some_and(|own| own.version == epoch.version)
-                && range.covers(&shard.range)
-                && *range != shard.range
-        };
-        2 * lost >= shard.voters().count() && self.sources.iter().any(is_source)
     }
 
     fn described(&mut self, shards: &Shards, node: usize, replica: ReplicaId, shard: &Shard) -> Option<String> {
@@ -212,6 +195,20 @@ impl Ranges {
     }
 }
 
+/// Returns whether `shard` has lost its quorum, and a recovery uses the replica `key`, which missed a split. That
+/// replica is destroyed first, to recover the keys that were split off. The shard then continues with another one.
+fn saves_other_half(shards: &Shards, rows: &Rows, key: ReplicaKey, shard: &Shard) -> bool {
+    let lost = shards.lost_voters(shard);
+    // The recovery first applies the rest of the log, which may change the members. So compare only the version.
+    let is_source = |Recovery { node, epoch, range }: &Recovery| {
+        *node == key.0
+            && shards.epoch_of(key).is_some_and(|own| own.version == epoch.version)
+            && range.covers(&shard.range)
+            && *range != shard.range
+    };
+    2 * lost >= shard.voters().count() && rows.recoveries().iter().any(is_source)
+}
+
 /// Returns a violation if Raft's voters differ from the descriptor's.
 fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Option<String> {
     let described: BTreeSet<_> = shard.voters().map(|peer| peer.replica).collect();
@@ -224,7 +221,7 @@ fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Peer, PeerRole, RowChange, RowChangeCause, TracedRowSummary};
+    use matrixkv::types::{Epoch, KeyRange, Peer, PeerRole, RowChange, RowChangeCause, TracedRowSummary};
 
     use super::*;
     use crate::check::online::tests::Rig;

@@ -108,7 +108,7 @@ fn judge_read(
         };
         if last.losses == as_of.epoch.quorum_loss_count() {
             let (written, _) = changes.take_while(|(_, left)| left.version == last.version).last()?;
-            let version = last.version.filter(|_| !model.changes.is_deleted(key, *written, place));
+            let version = last.version.filter(|_| model.rows.deletions(key, *written, place).next().is_none());
             compared.push((key.clone(), found, ObservedKeyState { version, is_locked: last.is_locked }));
         }
     }
