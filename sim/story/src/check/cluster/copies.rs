@@ -9,6 +9,7 @@ use std::{
 use matrixkv::types::{KeyRange, ReplicaId, Shard, ShardId, TraceEvent};
 
 use super::Shards;
+use crate::check::ReplicaKey;
 
 /// The rows in all data directories, including those of nodes that are down.
 #[derive(Clone, Default)]
@@ -45,6 +46,12 @@ impl Copies {
     /// Returns the key ranges of all replicas but `except`.
     pub(crate) fn of_replicas(&self, except: Option<(usize, ShardId)>) -> impl Iterator<Item = &KeyRange> {
         self.replicas.iter().filter(move |(home, _)| Some(**home) != except).map(|(_, (_, range))| range)
+    }
+
+    /// Returns the replicas on `node` whose key range begins at `start`.
+    pub(crate) fn starting_at(&self, node: usize, start: &[u8]) -> impl Iterator<Item = ReplicaKey> {
+        let found = self.replicas.iter().filter(move |((home, _), (_, range))| *home == node && range.start == start);
+        found.map(|((node, shard), (replica, _))| (*node, *shard, *replica))
     }
 
     pub(crate) fn remnants_on(&self, node: usize) -> &[KeyRange] {

@@ -48,15 +48,13 @@ pub struct Logs {
     /// Replicas that are exempt from comparison. Some were open when their shard was lost, and a removed replica may
     /// still apply entries of the old log. The others are in `recovering`, and have diverged from the committed log.
     of_lost_logs: BTreeSet<ReplicaKey>,
-    /// The start key of each replica, which never changes.
-    starts: BTreeMap<ReplicaKey, Vec<u8>>,
     /// Replicas that a forced recovery continues without a quorum. They apply their whole log, including entries that
     /// another leader has overwritten.
     recovering: BTreeSet<ReplicaKey>,
 }
 
 impl Check for Logs {
-    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
+    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         match *fact {
             TraceEvent::ReplicaOpened { shard, replica, index, rolling_hash, .. } => {
                 let key = (node, shard, replica);
@@ -65,15 +63,15 @@ impl Check for Logs {
                 if self.installing.get(&key).is_some_and(|snapshot| *snapshot <= index) {
                     self.installing.remove(&key);
                 }
-                self.stands(key, index, Step::new(None, rolling_hash, None, key))
+                self.stands(index, Step { term: None, rolling: rolling_hash, data: None, reported_by: key })
             }
             TraceEvent::EntryApplied { shard, replica, index, term, rolling_hash, data_hash } => {
                 let key = (node, shard, replica);
-                let step = Step::new(Some(term), rolling_hash, Some(data_hash), key);
+                let step = Step { term: Some(term), rolling: rolling_hash, data: Some(data_hash), reported_by: key };
                 let found = self
                     .during_install(key, format_args!("applied index {index}"))
                     .or_else(|| self.advances(key, index));
-                found.or_else(|| self.stands(key, index, step))
+                found.or_else(|| self.stands(index, step))
             }
             TraceEvent::InstallingSnapshot { shard, replica, index } => {
                 let key = (node, shard, replica);
@@ -85,21 +83,15 @@ impl Check for Logs {
             TraceEvent::SnapshotInstalled { shard, replica, index, rolling_hash, data_hash } => {
                 let key = (node, shard, replica);
                 self.installing.remove(&key);
-                self.advances(key, index)
-                    .or_else(|| self.stands(key, index, Step::new(None, rolling_hash, Some(data_hash), key)))
+                let step = Step { term: None, rolling: rolling_hash, data: Some(data_hash), reported_by: key };
+                self.advances(key, index).or_else(|| self.stands(index, step))
             }
             TraceEvent::ReplicaDestroyed { shard, replica } => {
                 self.installing.remove(&(node, shard, replica));
-                self.starts.remove(&(node, shard, replica));
-                None
-            }
-            TraceEvent::DescriptorChanged { replica, ref shard, .. } => {
-                self.starts.entry((node, shard.id, replica)).or_insert_with(|| shard.range.start.clone());
                 None
             }
             TraceEvent::RecoveryForced { ref range, .. } => {
-                let sources = self.starts.iter().filter(|((on, ..), start)| *on == node && **start == range.start);
-                self.recovering.extend(sources.map(|(key, _)| *key));
+                self.recovering.extend(model.copies.starting_at(node, &range.start));
                 None
             }
             _ => None,
@@ -161,7 +153,8 @@ impl Logs {
     }
 
     /// Checks that all replicas have the same state at the same index.
-    fn stands(&mut self, key: ReplicaKey, index: u64, now: Step) -> Found {
+    fn stands(&mut self, index: u64, now: Step) -> Found {
+        let key = now.reported_by;
         let committed_term = || self.steps.get(&(key.1, index)).and_then(|(known, _)| known.term);
         if now.term.is_some() && self.recovering.contains(&key) && now.term != committed_term() {
             self.of_lost_logs.insert(key);
@@ -218,10 +211,6 @@ fn sides(reports: &[Step], state: impl Fn(&Step) -> Option<u64>) -> Vec<Vec<Step
 }
 
 impl Step {
-    fn new(term: Option<u64>, rolling: u64, data: Option<u64>, reported_by: ReplicaKey) -> Self {
-        Self { term, rolling, data, reported_by }
-    }
-
     fn contradiction(&self, now: &Step) -> Option<(Invariant, String)> {
         let differ = |a: Option<u64>, b: Option<u64>| a.zip(b).filter(|(a, b)| a != b);
         if let Some((first, second)) = differ(self.term, now.term) {
