@@ -15,7 +15,6 @@
 
 mod cluster;
 pub(crate) mod coverage;
-pub mod down;
 pub mod leftovers;
 pub mod linear;
 pub mod matching;

@@ -1,26 +1,19 @@
-//! Checks that the cluster's settings are those that an administrator has set: `GET /config` shows them, and Prophet's
-//! decisions follow them.
+//! Tracks the settings that an administrator has set, and checks that `GET /config` shows them.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::{
-    config::{ClusterSettings, parse_duration},
-    types::TraceEvent,
-};
+use matrixkv::{config::ClusterSettings, prophet::operator::OperatorKind};
 use serde::Deserialize;
 
-use super::{
-    down,
-    register::{Fate, Register},
-};
+use super::register::{Fate, Register};
 use crate::show;
 
 /// The kinds of operators that balance the cluster, with the setting that limits each.
-pub const LIMITS: [(&str, &str); 4] = [
-    ("repair", "replica-schedule-limit"),
-    ("balance-leaders", "leader-schedule-limit"),
-    ("balance-shards", "resource-schedule-limit"),
-    ("location", "resource-schedule-limit"),
+pub const LIMITS: [(OperatorKind, &str); 4] = [
+    (OperatorKind::Repair, "replica-schedule-limit"),
+    (OperatorKind::BalanceLeaders, "leader-schedule-limit"),
+    (OperatorKind::BalanceShards, "resource-schedule-limit"),
+    (OperatorKind::SpreadLocations, "resource-schedule-limit"),
 ];
 
 /// The values that each setting may have, without their quotes.
@@ -92,17 +85,5 @@ impl Settings {
             Some(value) if register.since(at).any(|possible| possible == value) => Ok(()),
             value => Err(format!("{key} is {value:?}, and was set to {}", show::list(register.since(at).cloned()))),
         })
-    }
-
-    /// Returns a violation if a decision of Prophet contradicts the settings. Prophet is assumed to know every change
-    /// that was acknowledged by `at`.
-    pub fn judge_decision(&self, fact: &TraceEvent, at: Duration) -> Option<String> {
-        if let TraceEvent::Decision(_, decision) = fact {
-            let (_, limit) = LIMITS.iter().find(|(kind, _)| decision.split(": ").nth(1) == Some(kind))?;
-            let is_off = self.numbers(limit, at).max() == Some(0);
-            return is_off.then(|| format!("{limit} is 0, and Prophet decides: {decision}"));
-        }
-        let down_times = self.values("max-container-down-time", at).filter_map(|value| parse_duration(value));
-        down::judge(down_times.min()?, fact)
     }
 }

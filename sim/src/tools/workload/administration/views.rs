@@ -278,7 +278,8 @@ impl Look<'_> {
         demand(running.iter().all(is_running) && !recent.iter().any(is_running), "an operator is in the wrong list")?;
         let model = self.world.model();
         LIMITS.iter().try_for_each(|(kind, limit)| {
-            let ages: Vec<_> = running.iter().filter(|one| one.kind == *kind).map(|one| one.age_ms).collect();
+            let ages: Vec<_> =
+                running.iter().filter(|one| one.kind == kind.to_string()).map(|one| one.age_ms).collect();
             let Some(youngest) = ages.iter().min() else { return Ok(()) };
             // Leave a margin, because Prophet's clock may be slow or may have been frozen.
             let decided = self.began.saturating_sub(Duration::from_millis(*youngest) * 2 + PATIENCE * 3);
