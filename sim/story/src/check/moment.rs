@@ -1,6 +1,6 @@
 //! Moments: points in the protocol, recognized from trace events, that a fault can wait for.
 
-use std::{cmp::Ordering, fmt, sync::Mutex};
+use std::{cmp::Ordering, sync::Mutex};
 
 use futures_channel::oneshot;
 use matrixkv::types::{RowChangeCause, Shard, ShardId, TraceEvent};
@@ -46,40 +46,56 @@ impl Triggers {
 }
 
 /// A point in the protocol that is recognized from a trace event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum Moment {
     /// A leader has proposed a split.
+    #[strum(to_string = "a split is proposed")]
     Proposed,
     /// The first replica, which is its leader's, has applied a split.
+    #[strum(to_string = "a split is applied")]
     Applied,
     /// A replica has put the first part of a snapshot aside. A small one has no other part.
+    #[strum(to_string = "a snapshot begins to arrive")]
     Receiving,
     /// A replica has all of a snapshot, and begins to put it in the place of what it had.
+    #[strum(to_string = "a snapshot begins to replace data")]
     Installing,
     /// A replica's vote is about to be committed.
+    #[strum(to_string = "a vote is being written")]
     Voting,
     /// A replica's vote is durable, and on its way.
+    #[strum(to_string = "a vote is on disk")]
     Voted,
     /// A leader begins to hand its leadership over.
+    #[strum(to_string = "a leader begins to hand over")]
     Transferring,
     /// The first replica has applied a membership change that adds a voter.
+    #[strum(to_string = "a learner becomes a voter")]
     Promoted,
     /// The first replica has applied a membership change that removes a voter.
+    #[strum(to_string = "a voter is removed")]
     Removed,
     /// A replica has put a later part of a snapshot aside. Such a snapshot takes several turns to install.
+    #[strum(to_string = "a later part of a snapshot arrives")]
     ReceivingMore,
     /// A replica has applied a transaction's lock on a key. Plans know this moment by its released name, `held`.
+    #[strum(to_string = "a key is held")]
     Held,
     /// A replica has applied a transaction's write. The first one comes with the decision, or soon after it.
+    #[strum(to_string = "a transaction writes a key")]
     Settled,
     /// A replica has applied the command that freezes its shard for a merge.
+    #[strum(to_string = "a shard is frozen")]
     Frozen,
     /// A store begins to destroy the old owners of the keys that a shard absorbs.
+    #[strum(to_string = "a store clears the keys of a merge")]
     Absorbing,
     /// The first replica has applied a merge.
+    #[strum(to_string = "a merge is applied")]
     Merged,
     /// A later part of a snapshot has arrived. The moment comes at the leader of that shard, which sends the snapshot.
+    #[strum(to_string = "a leader has sent a part of a snapshot")]
     Sending,
 }
 
@@ -115,28 +131,5 @@ impl Moment {
             }
             _ => None,
         }
-    }
-}
-
-impl fmt::Display for Moment {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Moment::Proposed => "a split is proposed",
-            Moment::Applied => "a split is applied",
-            Moment::Receiving => "a snapshot begins to arrive",
-            Moment::ReceivingMore => "a later part of a snapshot arrives",
-            Moment::Sending => "a leader has sent a part of a snapshot",
-            Moment::Installing => "a snapshot begins to replace data",
-            Moment::Held => "a key is held",
-            Moment::Settled => "a transaction writes a key",
-            Moment::Frozen => "a shard is frozen",
-            Moment::Absorbing => "a store clears the keys of a merge",
-            Moment::Merged => "a merge is applied",
-            Moment::Voting => "a vote is being written",
-            Moment::Transferring => "a leader begins to hand over",
-            Moment::Voted => "a vote is on disk",
-            Moment::Promoted => "a learner becomes a voter",
-            Moment::Removed => "a voter is removed",
-        })
     }
 }
