@@ -43,52 +43,43 @@ struct Vote {
 
 impl Check for Elections {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        let is_calm = model.is_calm();
-        let is_calm = match fact {
-            TraceEvent::BecameLeader { shard, .. } | TraceEvent::SteppedDown { shard, .. } => {
-                is_calm && !model.shards.is_absorbed(*shard)
-            }
-            _ => is_calm,
-        };
+        let is_calm = |shard| model.is_calm() && !model.shards.is_absorbed(shard);
         match *fact {
+            // Prophet's group is exempt, because it may have a single member.
+            TraceEvent::BecameLeader { shard, .. }
+                if model.intents.has_only_copy_and_witness && shard != ShardId::METADATA =>
+            {
+                let why =
+                    format!("node{node} leads {shard}, and only the vote of an old copy can have made a majority");
+                return Some((Invariant::Election, why));
+            }
+            TraceEvent::BecameLeader { shard, replica, term } => {
+                let needless = self.elected(shard, replica, term, is_calm(shard));
+                return second_winner(&model.terms, node, shard, replica, term).or(needless);
+            }
+            TraceEvent::SteppedDown { shard, replica, term }
+                if is_calm(shard) && self.won_in_calm.contains(&(shard, term)) =>
+            {
+                let why = format!("{shard}: no majority answers {replica} on node{node}, although no fault is active");
+                return Some((Invariant::Converged, why));
+            }
+            TraceEvent::ReplicaOpened { shard, replica, term, vote, .. }
+            | TraceEvent::Voted { shard, replica, term, vote } => {
+                return self.votes((node, shard, replica), Vote { term, to: vote });
+            }
+            TraceEvent::TransferringLeader { shard, to, .. } => match self.unasked.get(&shard) {
+                Some((won, _)) if *won == to => _ = self.unasked.remove(&shard),
+                _ => _ = self.settled.remove(&shard),
+            },
             TraceEvent::ShardMerging { ref right, .. } | TraceEvent::Merged { ref right, .. }
                 if !model.shards.is_absorbed(right.id) =>
             {
                 // A leader that is destroyed does not report the transfer that it has just made.
                 self.unasked.remove(&right.id);
             }
-            TraceEvent::BecameLeader { shard, term, .. } if is_calm => {
-                self.won_in_calm.insert((shard, term));
-            }
-            TraceEvent::SteppedDown { shard, replica, term }
-                if is_calm && self.won_in_calm.contains(&(shard, term)) =>
-            {
-                let message =
-                    format!("{shard}: no majority answers {replica} on node{node}, although no fault is active");
-                return Some((Invariant::Converged, message));
-            }
             _ => {}
         }
-        // Prophet's group is exempt, because it may have a single member.
-        if let TraceEvent::BecameLeader { shard, .. } = *fact
-            && model.intents.has_only_copy_and_witness
-            && shard != ShardId::METADATA
-        {
-            let why = format!("node{node} leads {shard}, and only the vote of an old copy can have made a majority");
-            return Some((Invariant::Election, why));
-        }
-        let needless = self.follow_transfers(fact, is_calm);
-        let found = match *fact {
-            TraceEvent::BecameLeader { shard, replica, term } => {
-                second_winner(&model.terms, node, shard, replica, term)
-            }
-            TraceEvent::ReplicaOpened { shard, replica, term, vote, .. }
-            | TraceEvent::Voted { shard, replica, term, vote } => {
-                self.votes((node, shard, replica), Vote { term, to: vote })
-            }
-            _ => None,
-        };
-        found.map(|message| (Invariant::Election, message)).or(needless)
+        None
     }
 
     fn lost_folder(&mut self, node: usize) {
@@ -99,24 +90,15 @@ impl Check for Elections {
 impl Elections {
     /// Detects an election that no leadership transfer caused. The violation is reported at the group's next election,
     /// because the transfer's trace event may still arrive until then.
-    fn follow_transfers(&mut self, fact: &TraceEvent, is_calm: bool) -> Found {
-        match *fact {
-            TraceEvent::TransferringLeader { shard, to, .. }
-                if self.unasked.get(&shard).is_some_and(|(won, _)| *won == to) =>
-            {
-                self.unasked.remove(&shard);
-            }
-            TraceEvent::TransferringLeader { shard, .. } => _ = self.settled.remove(&shard),
-            TraceEvent::BecameLeader { shard, replica, term } => {
-                let earlier = self.unasked.remove_entry(&shard);
-                if !self.settled.insert(shard) && is_calm {
-                    self.unasked.insert(shard, (replica, term));
-                }
-                return earlier.map(|earlier| (Invariant::Converged, unasked(earlier)));
-            }
-            _ => {}
+    fn elected(&mut self, shard: ShardId, replica: ReplicaId, term: u64, is_calm: bool) -> Found {
+        let earlier = self.unasked.remove_entry(&shard);
+        if is_calm {
+            self.won_in_calm.insert((shard, term));
         }
-        None
+        if !self.settled.insert(shard) && is_calm {
+            self.unasked.insert(shard, (replica, term));
+        }
+        earlier.map(|earlier| (Invariant::Converged, unasked(earlier)))
     }
 
     /// Describes an election in a calm cluster that no leadership transfer caused, if any. Call it at the end of a run.
@@ -124,24 +106,20 @@ impl Elections {
         self.unasked.pop_first().map(unasked)
     }
 
-    fn votes(&mut self, key: ReplicaKey, now: Vote) -> Option<String> {
-        let before = self.votes.insert(key, now)?;
-        if now.may_follow(before) {
-            return None;
-        }
-        let (node, shard, replica) = key;
-        Some(format!("{shard}: {replica} on node{node} had {before} on disk, and goes back to {now}"))
+    fn votes(&mut self, key @ (node, shard, replica): ReplicaKey, now: Vote) -> Found {
+        let before = self.votes.insert(key, now).filter(|before| !now.may_follow(*before))?;
+        let why = format!("{shard}: {replica} on node{node} had {before} on disk, and goes back to {now}");
+        Some((Invariant::Election, why))
     }
 }
 
-fn second_winner(terms: &Terms, node: usize, shard: ShardId, replica: ReplicaId, term: u64) -> Option<String> {
+fn second_winner(terms: &Terms, node: usize, shard: ShardId, replica: ReplicaId, term: u64) -> Found {
     let (first, first_node) = terms.winner_and_node(shard, term)?;
-    Some(match (first, first_node) == (replica, node) {
-        true => format!("{shard}: {replica} on node{node} becomes leader of term {term} a second time"),
-        false => {
-            format!("{shard}: two leaders in term {term}, {first} on node{first_node} and {replica} on node{node}")
-        }
-    })
+    let why = match (first, first_node) == (replica, node) {
+        true => format!("{replica} on node{node} becomes leader of term {term} a second time"),
+        false => format!("two leaders in term {term}, {first} on node{first_node} and {replica} on node{node}"),
+    };
+    Some((Invariant::Election, format!("{shard}: {why}")))
 }
 
 fn unasked((shard, (replica, term)): (ShardId, (ReplicaId, u64))) -> String {
