@@ -45,26 +45,28 @@ struct Rows {
     by_key: BTreeMap<Vec<u8>, ShardStats>,
 }
 
+/// The contents of the disks that have been read so far, for comparison with each other.
+#[derive(Default)]
+struct Disks {
+    logs: Kept,
+    replicas: Vec<Rows>,
+    members: Members,
+}
+
 /// Checks each node's disk, compares the disks with each other, and describes all inconsistencies.
 pub fn recount_all(disks: impl IntoIterator<Item = (usize, SimDisk)>) -> Vec<(Invariant, String)> {
-    let (mut kept, mut replicas, mut found) = (Kept::default(), Vec::new(), Vec::new());
-    let mut members = Members::default();
+    let (mut all, mut found) = (Disks::default(), Vec::new());
     for (node, disk) in disks {
-        let own = look(node, &disk, &mut kept, &mut replicas, &mut members);
+        let own = all.add(node, &disk);
         found.extend(own.into_iter().map(|(invariant, why)| (invariant, format!("node{node}: {why}"))));
     }
-    let odd = replicas.iter().filter_map(|rows| rows.blame(&replicas)).map(|why| (Invariant::Applied, why));
-    odd.chain(found).chain(kept.judge().into_iter().map(|why| (Invariant::LogMatching, why))).collect()
+    let odd = all.replicas.iter().filter_map(|rows| rows.blame(&all.replicas)).map(|why| (Invariant::Applied, why));
+    odd.chain(found).chain(all.logs.judge().into_iter().map(|why| (Invariant::LogMatching, why))).collect()
 }
 
-/// Describes the inconsistencies within one disk, and adds its Raft logs to `kept`.
-pub fn recount(node: usize, disk: &SimDisk, kept: &mut Kept) -> Vec<(Invariant, String)> {
-    look(node, disk, kept, &mut Vec::new(), &mut Members::default())
-}
-
-/// Describes the inconsistencies in a `view` of a store's file, and adds its Raft logs to `kept`.
-pub fn inspect_store(node: usize, view: &View, kept: &mut Kept) -> Result<Vec<(Invariant, String)>, EngineError> {
-    kept.read(node, view)?;
+/// Describes the inconsistencies in a `view` of a store's file.
+pub fn inspect_store(node: usize, view: &View) -> Result<Vec<(Invariant, String)>, EngineError> {
+    Kept::default().read(node, view)?;
     judge(node, view, &mut Vec::new())
 }
 
@@ -74,28 +76,23 @@ pub fn damaged_value(disk: &SimDisk) -> Option<String> {
     if let Err(EngineError::CorruptValue(key)) = rows { Some(show::bytes(&key)) } else { None }
 }
 
-/// Describes the inconsistencies within one disk. Adds its Raft logs to `kept`, and its rows to `replicas` and
-/// `members`, for comparison with other disks.
-fn look(
-    node: usize,
-    disk: &SimDisk,
-    kept: &mut Kept,
-    replicas: &mut Vec<Rows>,
-    members: &mut Members,
-) -> Vec<(Invariant, String)> {
-    disk.revive();
-    let (mount, mut found) = (disk.mount(), Vec::new());
-    for file in [STORE, PROPHET].into_iter().filter(|file| disk.has_file(file)) {
-        let looked = Engine::open(&mount, Path::new(file)).and_then(|engine| {
-            let view = engine.view();
-            kept.read(node, &view)?;
-            if file == STORE { judge(node, &view, replicas) } else { members.judge(node, &view) }
-        });
-        let unread = |error| vec![(Invariant::Applied, format!("{file} cannot be read: {error}"))];
-        found.extend(looked.unwrap_or_else(unread));
+impl Disks {
+    /// Reads the disk of `node`, and describes the inconsistencies within it.
+    fn add(&mut self, node: usize, disk: &SimDisk) -> Vec<(Invariant, String)> {
+        disk.revive();
+        let (mount, mut found) = (disk.mount(), Vec::new());
+        for file in [STORE, PROPHET].into_iter().filter(|file| disk.has_file(file)) {
+            let looked = Engine::open(&mount, Path::new(file)).and_then(|engine| {
+                let view = engine.view();
+                self.logs.read(node, &view)?;
+                if file == STORE { judge(node, &view, &mut self.replicas) } else { self.members.judge(node, &view) }
+            });
+            let unread = |error| vec![(Invariant::Applied, format!("{file} cannot be read: {error}"))];
+            found.extend(looked.unwrap_or_else(unread));
+        }
+        disk.fence();
+        found
     }
-    disk.fence();
-    found
 }
 
 fn judge(node: usize, view: &View, replicas: &mut Vec<Rows>) -> Result<Vec<(Invariant, String)>, EngineError> {

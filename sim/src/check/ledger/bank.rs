@@ -25,18 +25,11 @@ pub(super) fn judge<'a>(all: &'a [Transaction], clocks: &FastClocks) -> Option<W
 
 /// Returns the total that `steps` add to `account`.
 fn added(steps: &[Step], account: Key) -> i64 {
-    steps
-        .iter()
-        .map(|step| {
-            if let Step::Add(key, amount) = step
-                && *key == account
-            {
-                *amount
-            } else {
-                0
-            }
-        })
-        .sum()
+    let amount = |step: &Step| match step {
+        Step::Add(key, amount) if *key == account => *amount,
+        _ => 0,
+    };
+    steps.iter().map(amount).sum()
 }
 
 fn judge_accounts<'a>(

@@ -24,7 +24,6 @@ use super::{
 use crate::{
     check::{
         Invariant, leftovers,
-        matching::Kept,
         sums::{self, STORE},
     },
     cluster::{Cluster, probe::eventually},
@@ -111,7 +110,7 @@ fn rehearse(world: &World, node: usize) {
 
 fn judge(node: usize, copy: &SimDisk) -> Result<Vec<(Invariant, String)>, EngineError> {
     let engine = Engine::open(copy, Path::new(STORE))?;
-    let mut found = sums::inspect_store(node, &engine.view(), &mut Kept::default())?;
+    let mut found = sums::inspect_store(node, &engine.view())?;
     let config = Config::default();
     let config = StoreConfig::new(&config, config.cluster.clone());
     let store = Store::open(StoreId(1), Incarnation(1), config, Rng::new(0), &engine.view())?;
