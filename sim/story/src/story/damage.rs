@@ -81,10 +81,10 @@ impl Cluster {
         let count = |table| view.scan(table, &[], &[]).unwrap().count();
         let [replicas, log, installs, stages, data] =
             [Table::Group, Table::Log, Table::Install, Table::Stage, Table::Data].map(count);
-        self.write_line(|| format!("  {id} has {replicas} replicas, {log} entries, {installs} installations"));
-        self.write_line(|| format!("  {id} has {data} rows, and {stages} put aside"));
+        self.write_line(|| format!("{id} has {replicas} replicas, {log} entries, {installs} installations"));
+        self.write_line(|| format!("{id} has {data} rows, and {stages} put aside"));
         for remnant in stored_orphaned_ranges(&view).unwrap() {
-            self.write_line(|| format!("  {id} keeps the rows of {:?}", remnant.shard.range));
+            self.write_line(|| format!("{id} keeps the rows of {:?}", remnant.shard.range));
         }
     }
 
@@ -95,7 +95,7 @@ impl Cluster {
         let hash = row_hash(key.as_bytes(), &row);
         let copy = find_row_in_log(&self.node(id).disk.view(), SHARD, key.as_bytes(), hash, &[]).unwrap();
         let found = if copy == LogSearchResult::Found(row) { "a" } else { "no" };
-        self.write_line(|| format!("  {id} finds {found} copy of {key} in its log"));
+        self.write_line(|| format!("{id} finds {found} copy of {key} in its log"));
     }
 
     /// Prints the progress that store `id` would report to a replica of `shard` when it cannot supply a copy of `key`.
@@ -105,17 +105,17 @@ impl Cluster {
             u64::MAX => "past its end".to_owned(),
             index => format!("up to {index}"),
         };
-        self.write_line(|| format!("  {id} has followed shard-{shard} {progress}"));
+        self.write_line(|| format!("{id} has followed shard-{shard} {progress}"));
     }
 
     pub(super) fn show_rows(&mut self, id: u64) {
         for shard in self.store(id).status().routes.into_iter().map(|route| route.shard) {
-            self.write_line(|| format!("  {id} has {} {:?} with {:?}", shard.id, shard.range, shard.peers));
+            self.write_line(|| format!("{id} has {} {:?} with {:?}", shard.id, shard.range, shard.peers));
         }
         let view = self.node(id).disk.view();
         let write_row = |row| match row {
             RescuedItem::Row(key, value, _) => {
-                self.write_line(|| format!("  {id} has {}={}", key.escape_ascii(), value.escape_ascii()));
+                self.write_line(|| format!("{id} has {}={}", key.escape_ascii(), value.escape_ascii()));
             }
             other => panic!("{other:?}"),
         };

@@ -129,15 +129,18 @@ impl Cluster {
     fn show_routes(&mut self, id: u64) {
         for route in self.store(id).status().routes {
             let leader = route.leader.map_or("nobody".to_owned(), |leader| leader.store.0.to_string());
-            self.write_line(|| format!("  {id} says that {leader} leads {} in term {}", route.shard.id, route.term));
+            self.write_line(|| format!("{id} says that {leader} leads {} in term {}", route.shard.id, route.term));
         }
     }
 
     /// Appends a line to the output. `line` is called only if the output is recorded.
     fn write_line(&mut self, line: impl FnOnce() -> String) {
+        self.write_lines(|| [line()]);
+    }
+
+    fn write_lines<T: IntoIterator<Item = String>>(&mut self, lines: impl FnOnce() -> T) {
         if let Some(output) = &mut self.output {
-            output.push_str(&line());
-            output.push('\n');
+            output.extend(lines().into_iter().map(|line| format!("  {line}\n")));
         }
     }
 }

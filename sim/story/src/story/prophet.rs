@@ -243,7 +243,7 @@ impl Cluster {
                 for LeaderlessReplica { replica, last_log_term_and_index: (_, index), .. } in
                     &heartbeat.leaderless_replicas
                 {
-                    self.write_line(|| format!("  {id} tells Prophet: {replica} has data up to {index}"));
+                    self.write_line(|| format!("{id} tells Prophet: {replica} has data up to {index}"));
                 }
             }
             _ if self.checks.is_none() || self.is_cut(id) => {}

@@ -173,7 +173,7 @@ impl Cluster {
 
     pub(super) fn turn_by_hand(&mut self, id: u64, turns: u64) {
         if !(0..turns).all(|_| self.turn(id)) {
-            self.write_line(|| format!("  {id} has nothing to do"));
+            self.write_line(|| format!("{id} has nothing to do"));
         }
     }
 
@@ -205,7 +205,7 @@ impl Cluster {
             .iter()
             .filter(|fact| is_synced || !matches!(fact, TraceEvent::LogPersisted { is_new: true, .. }))
         {
-            self.output.iter_mut().for_each(|output| words::write_fact(id, fact, output));
+            self.write_lines(|| words::of_fact(id, fact));
             self.observe(id, fact);
         }
         for send in ready.send_before_commit.into_iter().chain(ready.send_after_commit).chain(released) {
@@ -225,12 +225,8 @@ impl Cluster {
             // The output shows the snapshot's id instead of the ticket.
             ticket.0 = self.requests.cuts.take_reply(*ticket, reply, self.now).0;
         }
-        if let Some(output) = self
-            .output
-            .as_mut()
-            .filter(|_| !self.is_hushed || !matches!(send, Send::Raft { .. } | Send::LeadershipConfirmations { .. }))
-        {
-            words::write_send(id, &send, output);
+        if !self.is_hushed || !matches!(send, Send::Raft { .. } | Send::LeadershipConfirmations { .. }) {
+            self.write_lines(|| words::of_send(id, &send));
         }
         let (to, input) = match send {
             Send::Raft { to, message, .. } => (to, Input::Raft(message)),
@@ -297,7 +293,7 @@ impl Cluster {
 
     fn travel(&mut self, message: Message) {
         if let Some(what) = self.network.loses(&message.input) {
-            self.write_line(|| format!("  the {what} is lost"));
+            self.write_line(|| format!("the {what} is lost"));
         } else if !self.is_cut(message.from) && !self.is_cut(message.to) {
             self.arrive(message);
         }

@@ -1,69 +1,59 @@
 //! The output of a story: messages, trace events and responses as text.
 
-use std::fmt::Write;
-
+use bytes::Bytes;
 use matrixkv::{
     store::Send,
     types::{Shard, TraceEvent},
     wire::{
         ChangeEvent, ChangeKind, ConditionalWriteResult, ConsistentSnapshotReply, ConsistentSnapshotRow, DataReply,
-        ExportedPage, FoundValue, LeadershipCheckMessage, ObservedKey, OpResult, PollOutcome, ProgramResult,
-        RaftMessage, RangeReply, ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteReplyDetail,
-        WriteResult,
+        ExportedPage, FoundValue, ObservedKey, OpResult, PollOutcome, ProgramResult, RaftMessage, RangeReply,
+        ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteReplyDetail, WriteResult,
     },
 };
 use protobuf::Message as _;
+use raft::eraftpb::Message;
 
 use crate::show;
 
-pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
-    match send {
-        Send::Raft { to, message, .. } => writeln!(out, "  {id} -> {}: {}", to.0, describe(message)).unwrap(),
+/// Returns the output lines for a message of store `id`.
+pub(super) fn of_send(id: u64, send: &Send) -> Vec<String> {
+    let line = match send {
+        Send::Raft { to, message, .. } => format!("{id} -> {}: {}", to.0, describe(message)),
         Send::LeadershipConfirmations { to, confirmations } => {
-            for LeadershipCheckMessage { kind: step, term, .. } in confirmations {
-                writeln!(out, "  {id} -> {}: {step:?} in term {term}", to.0).unwrap();
-            }
+            let lines =
+                confirmations.iter().map(|one| format!("{id} -> {}: {:?} in term {}", to.0, one.kind, one.term));
+            return lines.collect();
         }
         Send::SnapshotChunk { to, chunk } => {
             let last = if chunk.is_last { ", the last one" } else { "" };
-            writeln!(out, "  {id} -> {}: chunk {}{last}", to.0, chunk.number).unwrap();
+            format!("{id} -> {}: chunk {}{last}", to.0, chunk.number)
         }
-        Send::SnapshotChunkAck { to, ack } => {
-            writeln!(out, "  {id} -> {}: snapshot {:?}", to.0, ack.receiver_state).unwrap()
-        }
-        Send::Reply { ticket, reply } => writeln!(out, "  {id}: request {} {}", ticket.0, answer(reply)).unwrap(),
-        Send::ReplicaRemovedNotice { to, removal } => {
-            writeln!(out, "  {id} tells {}: {} is removed", to.0, removal.replica).unwrap()
-        }
-        Send::RequestSplitIds { shard, .. } => writeln!(out, "  {id} asks for ids to split {shard}").unwrap(),
+        Send::SnapshotChunkAck { to, ack } => format!("{id} -> {}: snapshot {:?}", to.0, ack.receiver_state),
+        Send::Reply { ticket, reply } => format!("{id}: request {} {}", ticket.0, answer(reply)),
+        Send::ReplicaRemovedNotice { to, removal } => format!("{id} tells {}: {} is removed", to.0, removal.replica),
+        Send::RequestSplitIds { shard, .. } => format!("{id} asks for ids to split {shard}"),
         Send::ShardHeartbeats(heartbeats) => {
-            for (replica, silent) in heartbeats.iter().flat_map(|heartbeat| &heartbeat.down_replicas) {
-                writeln!(out, "  {id} tells Prophet: {replica} has been silent for {silent:?}").unwrap();
-            }
+            let down = heartbeats.iter().flat_map(|heartbeat| &heartbeat.down_replicas);
+            let lines =
+                down.map(|(replica, silent)| format!("{id} tells Prophet: {replica} has been silent for {silent:?}"));
+            return lines.collect();
         }
-        Send::StoreHeartbeat(_) | Send::CheckMembership(_) | Send::ReplicaStatusChanges(_) => {}
-        Send::StoreAlive { .. } | Send::DiskFullness { .. } => {}
-        Send::OverdueLocks(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.owner.id).unwrap(),
-        Send::ConsistentSnapshotResponse { ticket, reply } => {
-            writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap()
-        }
-        Send::AbsorbRequest { shard, is_status_check: true, .. } => {
-            writeln!(out, "  {id} asks whether {shard} may go").unwrap()
-        }
-        Send::AbsorbRequest { shard, right, .. } => {
-            writeln!(out, "  {id} offers {shard} with {} rows", right.rows.len()).unwrap()
-        }
+        Send::OverdueLocks(overdue) => format!("{id} reports holds of {}", overdue.owner.id),
+        Send::ConsistentSnapshotResponse { ticket, reply } => format!("{id}: cut {} {}", ticket.0, cut(reply)),
+        Send::AbsorbRequest { shard, is_status_check: true, .. } => format!("{id} asks whether {shard} may go"),
+        Send::AbsorbRequest { shard, right, .. } => format!("{id} offers {shard} with {} rows", right.rows.len()),
         Send::WatchPollResponse { ticket, polled } => {
             let news = polled.as_ref().map_or_else(String::clone, |polled| show::list(polled.iter().map(news)));
-            writeln!(out, "  {id}: poll {} has {news}", ticket.0).unwrap();
+            format!("{id}: poll {} has {news}", ticket.0)
         }
         Send::HealthReport { report, .. } => {
-            for (store, is_heard) in &report.neighbour_reachability {
-                writeln!(out, "  {id} {} {}", if *is_heard { "hears" } else { "misses" }, store.0).unwrap();
-            }
+            let verb = |is_heard| if is_heard { "hears" } else { "misses" };
+            let neighbours = report.neighbour_reachability.iter();
+            return neighbours.map(|(store, is_heard)| format!("{id} {} {}", verb(*is_heard), store.0)).collect();
         }
-        Send::RunReadJob(_) | Send::RunOffloadedScan(_) | Send::LoadReport(_) | Send::DiskResponse { .. } => {}
-    }
+        _ => return Vec::new(),
+    };
+    vec![line]
 }
 
 fn news(SpanUpdate { range, outcome, .. }: &SpanUpdate) -> String {
@@ -81,37 +71,36 @@ fn news(SpanUpdate { range, outcome, .. }: &SpanUpdate) -> String {
 }
 
 fn describe(message: &RaftMessage) -> String {
-    let inner = raft::eraftpb::Message::parse_from_bytes(&message.message).unwrap();
-    let mut text =
-        format!("{:?} term {} index {} commit {}", inner.get_msg_type(), inner.term, inner.index, inner.commit);
-    if !inner.entries.is_empty() {
-        write!(text, " entries {}", inner.entries.len()).unwrap();
-    }
-    if inner.reject {
-        text.push_str(" rejected");
-    }
-    text
+    let Message { msg_type, term, index, commit, entries, reject, .. } =
+        Message::parse_from_bytes(&message.message).unwrap();
+    let entries = if entries.is_empty() { String::new() } else { format!(" entries {}", entries.len()) };
+    let rejected = if reject { " rejected" } else { "" };
+    format!("{msg_type:?} term {term} index {index} commit {commit}{entries}{rejected}")
 }
 
-pub(super) fn write_fact(id: u64, fact: &TraceEvent, out: &mut String) {
-    match fact {
-        TraceEvent::ReplicaOpened { index, .. } => writeln!(out, "  {id} opened at {index}").unwrap(),
-        TraceEvent::BecameLeader { term, .. } => writeln!(out, "  {id} leads term {term}").unwrap(),
-        TraceEvent::EntryApplied { index, term, .. } => writeln!(out, "  {id} applied {index} of term {term}").unwrap(),
-        TraceEvent::SnapshotInstalled { index, .. } => writeln!(out, "  {id} installed a snapshot at {index}").unwrap(),
+/// Returns the output line for a trace event of store `id`, if stories show that kind of event.
+pub(super) fn of_fact(id: u64, fact: &TraceEvent) -> Option<String> {
+    Some(match fact {
+        TraceEvent::ReplicaOpened { index, .. } => format!("{id} opened at {index}"),
+        TraceEvent::BecameLeader { term, .. } => format!("{id} leads term {term}"),
+        TraceEvent::EntryApplied { index, term, .. } => format!("{id} applied {index} of term {term}"),
+        TraceEvent::SnapshotInstalled { index, .. } => format!("{id} installed a snapshot at {index}"),
         TraceEvent::Split { left, right, .. } => {
-            writeln!(out, "  {id} splits {} {:?} from {} {:?}", right.id, right.range, left.id, left.range).unwrap()
+            format!("{id} splits {} {:?} from {} {:?}", right.id, right.range, left.id, left.range)
         }
-        TraceEvent::ShardFrozen { shard, .. } => writeln!(out, "  {id} freezes {}", shard.id).unwrap(),
+        TraceEvent::ShardFrozen { shard, .. } => format!("{id} freezes {}", shard.id),
         TraceEvent::Merged { left: Shard { id: left, range, epoch, .. }, right, .. } => {
-            writeln!(out, "  {id} merges {} into {left} {range:?} of epoch {epoch:?}", right.id).unwrap()
+            format!("{id} merges {} into {left} {range:?} of epoch {epoch:?}", right.id)
         }
-        TraceEvent::ReplicaDestroyed { replica, .. } => writeln!(out, "  {id} destroys {replica}").unwrap(),
-        TraceEvent::Quarantined { replica, reason, .. } => {
-            writeln!(out, "  {id} quarantines {replica}: {reason}").unwrap()
-        }
-        _ => {}
-    }
+        TraceEvent::ReplicaDestroyed { replica, .. } => format!("{id} destroys {replica}"),
+        TraceEvent::Quarantined { replica, reason, .. } => format!("{id} quarantines {replica}: {reason}"),
+        _ => return None,
+    })
+}
+
+/// Formats rows as `a=1 b=2 `.
+fn pairs<'a>(rows: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> String {
+    rows.map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii())).collect()
 }
 
 fn answer(reply: &DataReply) -> String {
@@ -123,19 +112,14 @@ fn answer(reply: &DataReply) -> String {
         DataReply::Done(OpResult::Rows { rows, .. }) => format!("read {} rows", rows.len()),
         DataReply::Done(OpResult::Counted { keys, .. }) => format!("counted {keys} keys"),
         DataReply::Done(OpResult::Exported(ExportedPage { rows, next_page_cursor: next, .. })) => {
-            let rows = rows.iter().map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii()));
-            format!(
-                "exported {}{}",
-                rows.collect::<String>(),
-                if next.is_some() { "and has more" } else { "to the end" }
-            )
+            let more = if next.is_some() { "and has more" } else { "to the end" };
+            format!("exported {}{more}", pairs(rows.iter().map(|(key, value)| (key, value))))
         }
         DataReply::Done(OpResult::Txn(answer)) => transacted(answer),
         DataReply::Done(OpResult::Range(RangeReply::ListedRows { rows, next, revision })) => {
-            let rows =
-                rows.iter().map(|(key, found)| format!("{}={} ", key.escape_ascii(), found.value.escape_ascii()));
+            let rows = pairs(rows.iter().map(|(key, found)| (key, &found.value)));
             let more = next.as_ref().map_or(String::new(), |next| format!(", and goes on at {}", next.escape_ascii()));
-            format!("listed {}at revision {revision}{more}", rows.collect::<String>())
+            format!("listed {rows}at revision {revision}{more}")
         }
         DataReply::Done(OpResult::Range(answer)) => format!("{answer:?}"),
         DataReply::Refused(Refusal { cause: RefusalCause::NotLeader(route), .. }) => {
@@ -147,30 +131,22 @@ fn answer(reply: &DataReply) -> String {
 }
 
 fn transacted(answer: &TxnReply) -> String {
-    let value = |found: &Option<FoundValue>| found.as_ref().map_or("nothing".into(), |found| show::bytes(&found.value));
     match answer {
         TxnReply::ProgramEvaluated(ProgramResult { results, .. }) => {
             let result = |result: &StepResult| match result {
-                StepResult::Found(found) => format!("read {}", value(found)),
+                StepResult::Found(Some(found)) => format!("read {}", show::bytes(&found.value)),
+                StepResult::Found(None) => "read nothing".into(),
                 StepResult::Written { .. } => "wrote".into(),
             };
             show::list(results.iter().flatten().map(result))
         }
         TxnReply::ObservedKeys(seen) => {
-            let one = |ObservedKey {
-                           found_value: found,
-                           revision,
-                           last_removal_revision: last_removal,
-                           may_be_stale: is_in_doubt,
-                           ..
-                       }: &ObservedKey| {
-                let removed =
-                    if found.is_none() { format!(" (not removed after {last_removal})") } else { String::new() };
-                format!(
-                    "{}{removed} at revision {revision}{}",
-                    value(found),
-                    if *is_in_doubt { " in doubt" } else { "" }
-                )
+            let one = |ObservedKey { found_value, revision, last_removal_revision, may_be_stale, .. }: &ObservedKey| {
+                let found = match found_value {
+                    Some(found) => show::bytes(&found.value),
+                    None => format!("nothing (not removed after {last_removal_revision})"),
+                };
+                format!("{found} at revision {revision}{}", if *may_be_stale { " in doubt" } else { "" })
             };
             format!("saw {}", show::list(seen.iter().map(one)))
         }
@@ -186,9 +162,9 @@ fn cut(reply: &ConsistentSnapshotReply) -> String {
             format!("has the pieces {}", show::list(ranges.iter().map(show::range)))
         }
         ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::PageWithTimestamp(page, _) => {
-            let row = |ConsistentSnapshotRow { key, value_and_ttl_millis: content, write_lock: writer }: &ConsistentSnapshotRow| {
-                let value = content.as_ref().map_or("nothing".into(), |(value, _)| show::bytes(value));
-                format!("{}={value}{}", key.escape_ascii(), if writer.is_some() { " (held)" } else { "" })
+            let row = |ConsistentSnapshotRow { key, value_and_ttl_millis, write_lock }: &ConsistentSnapshotRow| {
+                let value = value_and_ttl_millis.as_ref().map_or("nothing".into(), |(value, _)| show::bytes(value));
+                format!("{}={value}{}", key.escape_ascii(), if write_lock.is_some() { " (held)" } else { "" })
             };
             format!("has {}", show::list(page.rows.iter().map(row)))
         }
@@ -208,24 +184,18 @@ fn found(FoundValue { value, version, remaining_ttl_millis: millis_left }: &Foun
     }
 }
 
-fn written(
-    WriteResult {
-        condition_result: ConditionalWriteResult { is_applied: is_done, version },
-        numeric_result: number,
-        old_value: old,
-        detail_level: detail,
-    }: &WriteResult,
-) -> String {
-    match detail {
+fn written(WriteResult { condition_result, numeric_result, old_value, detail_level }: &WriteResult) -> String {
+    let ConditionalWriteResult { is_applied, version } = condition_result;
+    match detail_level {
         WriteReplyDetail::AppliedOnly => "is written".into(),
         WriteReplyDetail::Version => {
             let now = version.map_or("is missing".into(), |version| format!("has version {version}"));
-            format!("{}; the key {now}", if *is_done { "is done" } else { "changes nothing" })
+            format!("{}; the key {now}", if *is_applied { "is done" } else { "changes nothing" })
         }
         WriteReplyDetail::NumericResult | WriteReplyDetail::OldValue => {
-            let old = old.as_ref().map_or("nothing".into(), |old| old.escape_ascii().to_string());
+            let old = old_value.as_ref().map_or("nothing".into(), |old| old.escape_ascii().to_string());
             let version = version.unwrap_or_default();
-            format!("wrote version {version} in place of {old}, with the number {number}")
+            format!("wrote version {version} in place of {old}, with the number {numeric_result}")
         }
     }
 }
