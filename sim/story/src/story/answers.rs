@@ -102,10 +102,10 @@ impl Call<'_> {
 
     /// Returns the keys and values that the call writes as a transaction, unless it is known not to have committed.
     fn committed(&self) -> Vec<(String, Content)> {
-        let Op::Txn(op) = &self.request.op else { return Vec::new() };
+        let Some(op) = self.txn() else { return Vec::new() };
         let is_done =
             |answer: &OpResult| self.shows_commit() || matches!(answer, OpResult::Txn(TxnReply::ProgramEvaluated(_)));
-        match &**op {
+        match op {
             _ if self.answer.is_some_and(|(_, answer)| !is_done(answer)) => Vec::new(),
             TxnOp::Run(program, _) => {
                 let written = |step: &Step| match step {
@@ -237,7 +237,7 @@ impl History {
             };
             let call = Call { ticket, request, answer };
             let has_id = call.write().is_some_and(|write| write.id.is_some());
-            let is_decision = matches!(&request.op, Op::Txn(op) if matches!(**op, TxnOp::CommitPrimary(..)));
+            let is_decision = matches!(call.txn(), Some(TxnOp::CommitPrimary(..)));
             match calls.iter_mut().find(|first| (has_id || is_decision) && first.request.op == request.op) {
                 Some(first) if is_decision => first.merge_decision(&call),
                 Some(first) => self.merge(first, &call),
@@ -319,17 +319,15 @@ impl History {
             (Op::Scan { range, order: Order::Descending, .. }, OpResult::Rows { rows, next }) => {
                 let rows = Vec::from_iter(rows.iter().rev().cloned());
                 let start = next.as_deref().unwrap_or(&range.start);
-                for (key, found) in self.contents(call, &rows, start.max(&range.start), &range.end) {
-                    self.add_read(call, key, found);
-                }
+                self.read_rows(call, &rows, start.max(&range.start), &range.end);
             }
             (Op::Scan { range, .. }, OpResult::Rows { rows, next }) => {
-                self.read_rows(call, rows, next.as_deref().unwrap_or(&range.end));
+                self.read_rows(call, rows, &range.start, next.as_deref().unwrap_or(&range.end));
             }
             (Op::Range(op), OpResult::Range(RangeReply::ListedRows { rows, next, .. })) => {
                 let RangeOp::ListForWatch { range, rows_max: 1.., .. } = &**op else { return };
                 let rows: Vec<_> = rows.iter().map(|(key, found)| (key.clone(), found.value.clone())).collect();
-                self.read_rows(call, &rows, next.as_deref().unwrap_or(&range.end));
+                self.read_rows(call, &rows, call.key(), next.as_deref().unwrap_or(&range.end));
             }
             (Op::Txn(op), OpResult::Txn(answer)) => self.read_in_transaction(call, op, answer),
             (
@@ -394,9 +392,9 @@ impl History {
         }
     }
 
-    /// Adds a read of each key from the start key of `page` up to `end`.
-    fn read_rows(&mut self, page: &Call, rows: &[(Bytes, Bytes)], end: &[u8]) {
-        for (key, found) in self.contents(page, rows, page.key(), end) {
+    /// Adds a read of each key from `start` up to `end`.
+    fn read_rows(&mut self, page: &Call, rows: &[(Bytes, Bytes)], start: &[u8], end: &[u8]) {
+        for (key, found) in self.contents(page, rows, start, end) {
             self.add_read(page, key, found);
         }
     }

@@ -1,5 +1,6 @@
 //! Parses and executes the commands of a story.
 
+use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::{Rng, StoreId},
@@ -17,6 +18,10 @@ impl<'a> Words<'a> {
 
     pub fn word(&self, place: usize) -> &'a str {
         self.get(place).unwrap_or_else(|| panic!("{}: word {place} is missing", self.0.join(" ")))
+    }
+
+    pub fn bytes(&self, place: usize) -> Bytes {
+        Bytes::copy_from_slice(self.word(place).as_bytes())
     }
 
     pub fn number(&self, place: usize) -> u64 {

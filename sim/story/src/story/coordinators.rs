@@ -9,8 +9,8 @@ use matrixkv::{
     store::OverdueTxnKeys,
     types::StoreId,
     wire::{
-        Change, CommittedKeyChange, DataReply, KeyUse, KeysToUnlock, LockOwner, LockRequest, ObservedKey, Op, OpResult,
-        Ttl, TxnId, TxnOp, TxnReply,
+        Change, CommittedKeyChange, DataReply, KeyUse, KeysToUnlock, LockOwner, ObservedKey, Op, OpResult, Ttl, TxnId,
+        TxnOp, TxnReply,
     },
 };
 
@@ -40,15 +40,7 @@ struct Coordinator {
 impl Coordinator {
     fn new(owner: LockOwner, values: BTreeMap<Bytes, Bytes>, waits: bool) -> Coordinator {
         let keys = values.keys().map(|key| (key.clone(), KeyUse::UPDATE));
-        let lock = |key| {
-            TxnOp::Lock(LockRequest {
-                owner: owner.clone(),
-                keys: vec![key],
-                waits_on_conflict: waits,
-                key_and_write_id: None,
-                may_use_more_disk: true,
-            })
-        };
+        let lock = |key| txn::lock(owner.clone(), vec![key], waits);
         let requests = std::iter::once((owner.primary.clone(), KeyUse::default())).chain(keys).map(lock).collect();
         Coordinator { owner, values, effects: Vec::new(), requests, tickets: Vec::new() }
     }

@@ -11,10 +11,7 @@ use matrixkv::{
     },
 };
 
-use super::{
-    Cluster, RIGHT, SHARD,
-    ranges::{Offer, key_before},
-};
+use super::{Cluster, RIGHT, SHARD};
 
 /// The sender id of Prophet's messages.
 const PROPHET: u64 = 0;
@@ -64,6 +61,18 @@ fn peer(store: u64, role: PeerRole) -> Peer {
     Peer { replica: ReplicaId(store * 10), store: StoreId(store), role }
 }
 
+/// Returns `shard` after a recovery from a quorum loss, with `replica` on `store` as its only voter.
+fn recovered(shard: Shard, store: u64, replica: u64) -> Shard {
+    let peers = vec![Peer { replica: ReplicaId(replica), ..peer(store, PeerRole::Voter) }];
+    Shard { epoch: shard.epoch.after_quorum_loss(), peers, ..shard }
+}
+
+/// Returns a shard in its first epoch, with the first replica on each of `stores`.
+fn first_shard<'a>(id: ShardId, range: KeyRange, stores: impl IntoIterator<Item = &'a u64>) -> Shard {
+    let peers = stores.into_iter().map(|store| peer(*store, PeerRole::Voter)).collect();
+    Shard { id, range, epoch: Epoch::FIRST, peers }
+}
+
 impl Cluster {
     /// Returns a heartbeat response without any orders.
     fn orders(&self) -> StoreHeartbeatResponse {
@@ -81,19 +90,18 @@ impl Cluster {
 
     /// Creates a shard that has all keys. The stores in `absent` are members, but their replicas are not created.
     pub(super) fn create_whole(&mut self, on: &[u64], absent: &[u64]) {
-        let peers = on.iter().chain(absent).map(|id| peer(*id, PeerRole::Voter)).collect();
-        self.create(Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST, peers }, on);
+        self.create(first_shard(SHARD, KeyRange::all(), on.iter().chain(absent)), on);
     }
 
     pub(super) fn create_halves(&mut self, on: &[u64]) {
         self.requests.has_halves = true;
         let halves = KeyRange::all().split_at_keys(&[b"m".to_vec()]);
-        let peers: Vec<_> = on.iter().map(|id| peer(*id, PeerRole::Voter)).collect();
-        let right = peers.iter().map(|peer| Peer { replica: ReplicaId(peer.replica.0 + 1), ..*peer }).collect();
-        self.create(Shard { id: SHARD, range: halves[0].clone(), epoch: Epoch::FIRST, peers }, on);
+        self.create(first_shard(SHARD, halves[0].clone(), on), on);
+        let mut right = first_shard(RIGHT, halves[1].clone(), on);
+        right.peers.iter_mut().for_each(|peer| peer.replica.0 += 1);
         // A store pins the boundary of a shard with the first epoch, and Prophet could then never merge the halves.
-        let epoch = Epoch { conf_ver: Epoch::FIRST.conf_ver + 1, ..Epoch::FIRST };
-        self.create(Shard { id: RIGHT, range: halves[1].clone(), epoch, peers: right }, on);
+        right.epoch.conf_ver += 1;
+        self.create(right, on);
     }
 
     fn create(&mut self, shard: Shard, on: &[u64]) {
@@ -108,12 +116,8 @@ impl Cluster {
     }
 
     pub(super) fn recover(&mut self, id: u64, key: &str) {
-        let ranges = KeyRange::all().split_at_keys(&[key.into()]);
-        let epoch = Epoch::FIRST.after_quorum_loss();
-        let into = ranges.into_iter().zip([SHARD, ShardId(9)]).map(|(range, shard)| {
-            let replica = ReplicaId(100 + shard.0);
-            Shard { id: shard, range, epoch, peers: vec![Peer { replica, ..peer(id, PeerRole::Voter) }] }
-        });
+        let halves = KeyRange::all().split_at_keys(&[key.into()]).into_iter().zip([SHARD, ShardId(9)]);
+        let into = halves.map(|(range, shard)| recovered(first_shard(shard, range, []), id, FIRST_ID + shard.0));
         let recovery = ShardRecoveryCommand { shard: SHARD, replica: ReplicaId(id * 10), new_shards: into.collect() };
         self.order_recoveries(id, vec![recovery]);
     }
@@ -121,13 +125,8 @@ impl Cluster {
     /// Orders store `id` to recover each of its orphaned ranges as a separate shard.
     pub(super) fn recover_remnants(&mut self, id: u64) {
         for LeaderlessReplica { replica, shard, .. } in stored_orphaned_ranges(&self.nodes[&id].disk.view()).unwrap() {
-            let peers = vec![Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(id, PeerRole::Voter) }];
-            let into = Shard {
-                id: ShardId(self.prophet.new_id()),
-                epoch: shard.epoch.after_quorum_loss(),
-                peers,
-                range: shard.range,
-            };
+            let mut into = recovered(shard.clone(), id, self.prophet.new_id());
+            into.id = ShardId(self.prophet.new_id());
             let recovery = ShardRecoveryCommand { shard: shard.id, replica, new_shards: vec![into] };
             self.order_recoveries(id, vec![recovery]);
         }
@@ -135,13 +134,8 @@ impl Cluster {
 
     /// Tells store `id` that these keys of its first replica are served elsewhere.
     pub(super) fn serve_keys(&mut self, id: u64, range: KeyRange) {
-        self.input(
-            id,
-            Input::OrphanedKeysServedElsewhere(vec![OrphanedKeysServedElsewhere {
-                replica: ReplicaId(id * 10),
-                range,
-            }]),
-        );
+        let served = OrphanedKeysServedElsewhere { replica: ReplicaId(id * 10), range };
+        self.input(id, Input::OrphanedKeysServedElsewhere(vec![served]));
     }
 
     /// Orders store `id` to recover each shard from its own replica. The first call makes the plan, and later calls
@@ -150,8 +144,7 @@ impl Cluster {
         if self.prophet.recoveries.is_empty() {
             for ShardRoute { shard, .. } in self.store(id).status().routes {
                 let replica = shard.peer_on(StoreId(id)).expect("the store is a member").replica;
-                let peers = vec![Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(id, PeerRole::Voter) }];
-                let into = Shard { epoch: shard.epoch.after_quorum_loss(), peers, ..shard };
+                let into = recovered(shard, id, self.prophet.new_id());
                 self.prophet.recoveries.push(ShardRecoveryCommand { shard: into.id, replica, new_shards: vec![into] });
             }
         }
@@ -161,17 +154,14 @@ impl Cluster {
     /// Requests that store `id` report its data of the first shard. From then on, store heartbeats are only printed,
     /// and get no response.
     pub(super) fn seek(&mut self, id: u64) {
-        self.input(
-            id,
-            Input::StoreHeartbeatResponse(StoreHeartbeatResponse { lost_quorum_shards: vec![SHARD], ..self.orders() }),
-        );
+        let orders = StoreHeartbeatResponse { lost_quorum_shards: vec![SHARD], ..self.orders() };
+        self.input(id, Input::StoreHeartbeatResponse(orders));
         self.prophet.is_seeking = true;
     }
 
     /// Orders store `id` to recreate the first shard empty, as if no replica with data were left.
     pub(super) fn recover_empty(&mut self, id: u64) {
-        let peers = vec![Peer { replica: ReplicaId(100 + SHARD.0), ..peer(id, PeerRole::Voter) }];
-        let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST.after_quorum_loss(), peers };
+        let shard = recovered(first_shard(SHARD, KeyRange::all(), []), id, FIRST_ID + SHARD.0);
         let recovery = ShardRecoveryCommand { shard: SHARD, replica: ReplicaId::NONE, new_shards: vec![shard] };
         self.order_recoveries(id, vec![recovery]);
     }
@@ -226,18 +216,7 @@ impl Cluster {
                 if let Some(route) = self.route(id, &start).filter(|route| route.shard.id == shard) {
                     self.prophet.learn(route.shard);
                 }
-                let (incarnation, via) = (self.nodes[&id].incarnation, Some(key_before(&start)));
-                let (right, tickets, is_carried) = (*right, Vec::new(), false);
-                self.requests.offers.push(Offer {
-                    store: id,
-                    shard,
-                    right,
-                    only_asks: is_status_check,
-                    tickets,
-                    incarnation,
-                    via,
-                    is_carried,
-                });
+                self.add_offer(id, shard, *right, is_status_check, &start);
             }
             Send::StoreHeartbeat(heartbeat) if self.prophet.is_seeking => {
                 for LeaderlessReplica { replica, last_log_term_and_index: (_, index), .. } in

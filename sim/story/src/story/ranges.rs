@@ -3,32 +3,27 @@
 
 use bytes::Bytes;
 use matrixkv::{
-    store::{Input, Ticket},
+    store::Input,
     types::{KeyRange, ShardId},
-    wire::{DataReply, FrozenShard, OpResult, RangeOp, RangeReply, RevisionSpan, SplitOrMergeCommand, WatchPoll},
+    wire::{DataReply, FrozenShard, OpResult, RangeOp, RangeReply, RevisionSpan, SplitOrMergeCommand},
 };
 
 use super::{Cluster, commands::Words, settings::SELDOM};
 
 /// A frozen shard that a store wants sent to its left neighbour.
 pub(super) struct Offer {
-    pub store: u64,
+    store: u64,
     pub shard: ShardId,
-    pub right: FrozenShard,
-    pub only_asks: bool,
+    right: FrozenShard,
+    confirm_only: bool,
     /// The tickets of the requests that have sent it.
-    pub tickets: Vec<u64>,
+    tickets: Vec<u64>,
     /// The incarnation of the store that waits for the response.
-    pub incarnation: u64,
+    incarnation: u64,
     /// A key of the shard to which `carry` sends it, or `None` once the offer has a response.
-    pub via: Option<Bytes>,
+    via: Option<Bytes>,
     /// Whether `carry` has sent it.
-    pub is_carried: bool,
-}
-
-/// Returns a key just before `start`. It relies on the shard boundaries in stories being letters.
-pub(super) fn key_before(start: &[u8]) -> Bytes {
-    start.first().map_or(Bytes::new(), |letter| vec![letter - 1, u8::MAX].into())
+    is_carried: bool,
 }
 
 /// Parses `FIRST END` at `place`. Each of them may be `*`.
@@ -40,7 +35,7 @@ pub(super) fn range(words: &Words, place: usize) -> KeyRange {
 impl Cluster {
     /// Executes a command of this module. Returns false for any other.
     pub(super) fn request_range(&mut self, words: &Words) -> bool {
-        let key = || Bytes::copy_from_slice(words.word(2).as_bytes());
+        let key = || words.bytes(2);
         let op = match words.word(0) {
             "clear" => RangeOp::Delete(range(words, 2)),
             "list" => {
@@ -52,7 +47,11 @@ impl Cluster {
                 let nth = words.optional(3).map_or(count, |nth| nth as usize);
                 let offer = self.requests.offers.get_mut(nth.wrapping_sub(1)).expect("the frozen shard is missing");
                 offer.tickets.push(ticket);
-                RangeOp::AbsorbRightNeighbour { via: key(), right: offer.right.clone(), confirm_only: offer.only_asks }
+                RangeOp::AbsorbRightNeighbour {
+                    via: key(),
+                    right: offer.right.clone(),
+                    confirm_only: offer.confirm_only,
+                }
             }
             "carry" => {
                 let (from, to) = (words.number(1), words.last_number(2));
@@ -71,22 +70,32 @@ impl Cluster {
                 return true;
             }
             "poll" => {
-                let spans = vec![RevisionSpan { range: range(words, 2), revision: words.number(4) }];
+                let span = RevisionSpan { range: range(words, 2), revision: words.number(4) };
                 let wait = words.after("wait").map(|_| SELDOM).unwrap_or_default();
-                let poll = WatchPoll {
-                    spans,
-                    wait_timeout: wait,
-                    response_bytes_max: u32::MAX,
-                    allows_followers: words.after("any").is_some(),
-                };
-                self.requests.polls += 1;
-                self.input(words.number(1), Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
+                self.poll(words.number(1), span, wait, words.after("any").is_some());
                 return true;
             }
             _ => return false,
         };
         self.ask(words.number(1), op.into());
         true
+    }
+
+    /// Records that `store` wants its frozen `shard`, which begins at `start`, sent to the left neighbour.
+    pub(super) fn add_offer(
+        &mut self,
+        store: u64,
+        shard: ShardId,
+        right: FrozenShard,
+        confirm_only: bool,
+        start: &[u8],
+    ) {
+        // This key lies just before `start`, because the shard boundaries in stories are letters.
+        let via = Some(start.first().map_or(Bytes::new(), |letter| vec![letter - 1, u8::MAX].into()));
+        let incarnation = self.nodes[&store].incarnation;
+        let offer =
+            Offer { store, shard, right, confirm_only, tickets: Vec::new(), incarnation, via, is_carried: false };
+        self.requests.offers.push(offer);
     }
 
     /// Sends the offer with index `place` to `store`, or else to the newest leader of its left neighbour.
@@ -97,7 +106,7 @@ impl Cluster {
         let offer = &mut self.requests.offers[place];
         offer.tickets.push(ticket);
         offer.is_carried = true;
-        let op = RangeOp::AbsorbRightNeighbour { via, right: offer.right.clone(), confirm_only: offer.only_asks };
+        let op = RangeOp::AbsorbRightNeighbour { via, right: offer.right.clone(), confirm_only: offer.confirm_only };
         self.ask(store, op.into());
     }
 

@@ -92,7 +92,7 @@ impl Cluster {
             "moment" => self.step_cut(words),
             "follow" => self.follow(words),
             "local" => {
-                let mut input = self.new_request(words.number(1), Op::get(bytes(words.word(2))));
+                let mut input = self.new_request(words.number(1), Op::get(words.bytes(2)));
                 if let Input::Request { request, .. } = &mut input {
                     request.is_stale_local_read = true;
                 }
@@ -118,20 +118,14 @@ impl Cluster {
     /// Parses the operation of a command `NAME STORE KEY ...`.
     fn op(&self, words: &Words) -> Option<Op> {
         let key = bytes(words.get(2)?);
-        let when = words.after("if").map_or(When::Always, |place| self.when(&key, words.word(place)));
+        let precondition = words.after("if").map_or(When::Always, |place| self.when(&key, words.word(place)));
         let ttl = words.after("for").map(|place| words.optional(place).map_or(Ttl::Forever, Ttl::Millis));
         // No store reads the absolute expiry time, so any value will do.
         let ttl =
             ttl.or(words.after("until").map(|place| Ttl::ExpiresAt { millis: words.number(place), expires_at_ms: 1 }));
-        let write = |edit, ttl, detail| Write {
-            key: key.clone(),
-            precondition: when,
-            edit,
-            ttl,
-            id: None,
-            reply_detail: detail,
-        };
-        let put = || Edit::Put(bytes(words.word(3)));
+        let write =
+            |edit, ttl, reply_detail| Write { key: key.clone(), precondition, edit, ttl, id: None, reply_detail };
+        let put = || Edit::Put(words.bytes(3));
         Some(match words.word(0) {
             "get" => Op::get(key),
             "read" => Op::Read(Read { key, requested_fields: ReadDetail::Version }),
@@ -145,36 +139,22 @@ impl Cluster {
                 let edit = if words.word(3) == "remove" { Edit::Remove } else { put() };
                 let write = write(edit, ttl.unwrap_or(Ttl::Forever), WriteReplyDetail::Version);
                 let id = words.word(5);
-                Op::Write(
-                    match id.split_once(':').and_then(|(session, number)| Some((session, number.parse().ok()?))) {
-                        Some((session, number)) => {
-                            let (user, session) = session.split_once('@').unwrap_or(("", session));
-                            write.in_session(SessionSequence::new(user, session.as_bytes(), number))
-                        }
-                        None => write.with_deduplication_id(id.as_bytes()),
-                    },
-                )
+                let in_session = id.split_once(':').and_then(|(session, number)| Some((session, number.parse().ok()?)));
+                let Some((session, number)) = in_session else {
+                    return Some(Op::Write(write.with_deduplication_id(id.as_bytes())));
+                };
+                let (user, session) = session.split_once('@').unwrap_or(("", session));
+                Op::Write(write.in_session(SessionSequence::new(user, session.as_bytes(), number)))
             }
             "edit" => Op::Write(write(edit(words), ttl.unwrap_or(Ttl::Keep), WriteReplyDetail::OldValue)),
-            "scan" => {
-                let end = words.after("to").map_or(Vec::new(), |place| words.word(place).into());
-                let range = KeyRange { start: key.to_vec(), end };
-                Op::scan(range, words.number(3) as u32, u32::MAX)
-            }
-            "reverse" => {
+            kind @ ("scan" | "reverse") => {
                 // The end is exclusive, so to include a key the range must end just after it.
                 let through = words.after("through").map(|place| KeyRange::of_key(words.word(place).as_bytes()).end);
                 let end = words.after("to").map(|place| words.word(place).into());
                 let range = KeyRange { start: key.to_vec(), end: through.or(end).unwrap_or_default() };
-                let rows_max = words.number(3) as u32;
-                Op::Scan {
-                    range,
-                    rows_max,
-                    bytes_max: u32::MAX,
-                    detail: ScanDetail::Values,
-                    order: Order::Descending,
-                    is_verifiable: false,
-                }
+                let order = if kind == "scan" { Order::Ascending } else { Order::Descending };
+                let (rows_max, detail) = (words.number(3) as u32, ScanDetail::Values);
+                Op::Scan { range, rows_max, bytes_max: u32::MAX, detail, order, is_verifiable: false }
             }
             "export" => {
                 let store = StoreId(words.number(1));
@@ -282,8 +262,8 @@ fn export(from: Bytes, view: Option<PinnedViewId>) -> Op {
 
 fn edit(words: &Words) -> Edit {
     match words.word(3) {
-        "put" => Edit::Put(bytes(words.word(4))),
-        "append" => Edit::Append(bytes(words.word(4))),
+        "put" => Edit::Put(words.bytes(4)),
+        "append" => Edit::Append(words.bytes(4)),
         "add" => Edit::Add(words.word(4).parse().expect("`add` takes a number")),
         "keep" => Edit::Keep,
         "remove" => Edit::Remove,

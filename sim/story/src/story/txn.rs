@@ -23,6 +23,10 @@ pub(super) fn owner(name: &str) -> LockOwner {
     LockOwner { id: TxnId { number, store: StoreId(1), incarnation: Incarnation(1) }, primary: bytes(name) }
 }
 
+pub(super) fn lock(owner: LockOwner, keys: Vec<(Bytes, KeyUse)>, waits_on_conflict: bool) -> TxnOp {
+    TxnOp::Lock(LockRequest { owner, keys, waits_on_conflict, key_and_write_id: None, may_use_more_disk: true })
+}
+
 /// Parses the request of `txn STORE KIND ...`. The `earlier` requests supply the versions that its locks reserved.
 pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
     let from = |first| (first..).map_while(|place| words.get(place));
@@ -32,14 +36,7 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
         "run" => TxnOp::Run(Program { then: from(3).map(step).collect(), ..Program::default() }, None),
         "look" => TxnOp::Read(from(3).map(|key| (bytes(key), true)).collect()),
         kind @ ("hold" | "await") => {
-            let keys = from(4).map(|word| key_use(word, words.word(3))).collect();
-            TxnOp::Lock(LockRequest {
-                owner: named(),
-                keys,
-                waits_on_conflict: kind == "await",
-                key_and_write_id: None,
-                may_use_more_disk: true,
-            })
+            lock(named(), from(4).map(|word| key_use(word, words.word(3))).collect(), kind == "await")
         }
         "decide" => TxnOp::CommitPrimary(named(), settlements()),
         "settle" => TxnOp::ApplyAndUnlock(named().id, settlements()),

@@ -92,12 +92,7 @@ impl Cluster {
     pub(super) fn follow(&mut self, words: &Words) {
         words.allow(3, &["wait", "any"]);
         let wait = words.after("wait").map_or(Duration::ZERO, |_| WAIT);
-        self.poll_key(
-            words.number(1),
-            Bytes::copy_from_slice(words.word(2).as_bytes()),
-            wait,
-            words.after("any").is_some(),
-        );
+        self.poll_key(words.number(1), words.bytes(2), wait, words.after("any").is_some());
     }
 
     fn poll_key(&mut self, store: u64, key: Bytes, wait: Duration, allows_followers: bool) {
@@ -107,14 +102,14 @@ impl Cluster {
             watch.tickets.push(next_ticket);
             return self.ask(store, RangeOp::ListForWatch { range, rows_max: 0, bytes_max: u32::MAX }.into());
         };
+        watch.tickets.push(self.requests.polls + 1);
+        self.poll(store, RevisionSpan { range, revision }, wait, allows_followers);
+    }
+
+    /// Sends `store` a poll with the next ticket.
+    pub(super) fn poll(&mut self, store: u64, span: RevisionSpan, wait_timeout: Duration, allows_followers: bool) {
         self.requests.polls += 1;
-        watch.tickets.push(self.requests.polls);
-        let poll = WatchPoll {
-            spans: vec![RevisionSpan { range, revision }],
-            wait_timeout: wait,
-            response_bytes_max: u32::MAX,
-            allows_followers,
-        };
+        let poll = WatchPoll { spans: vec![span], wait_timeout, response_bytes_max: u32::MAX, allows_followers };
         self.input(store, Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
     }
 
