@@ -64,12 +64,11 @@ pub fn nodes<'a>(nodes: impl IntoIterator<Item = &'a usize>) -> String {
 
 /// Describes a range of keys.
 pub fn range(range: &KeyRange) -> String {
-    let key = |key: &[u8]| text(&String::from_utf8_lossy(key));
     match (&range.start[..], &range.end[..]) {
         ([], []) => "all keys".into(),
-        ([], end) => format!("the keys below {}", key(end)),
-        (start, []) => format!("the keys from {} on", key(start)),
-        (start, end) => format!("the keys from {} to {}", key(start), key(end)),
+        ([], end) => format!("the keys below {}", bytes(end)),
+        (start, []) => format!("the keys from {} on", bytes(start)),
+        (start, end) => format!("the keys from {} to {}", bytes(start), bytes(end)),
     }
 }
 

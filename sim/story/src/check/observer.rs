@@ -107,7 +107,7 @@ impl Observer {
         let past = model.intents.past;
         checks.judging(past, |check| self.report(past, at, check.claim(node, claim, &model)));
         if let ReadTraceEvent::OrphanedRangeDropped(range) = claim {
-            model.drop_remnants(node, range);
+            model.copies.drop_remnants(node, range);
         }
     }
 
@@ -172,7 +172,7 @@ impl Observer {
     /// Records that all voters of `shard` have lost their data directories, so that it restarts as a new Raft group.
     pub fn lost_shard(&self, shard: ShardId) {
         self.checks().each(|check| check.lost_shard(shard));
-        self.model_mut().lost_shard(shard);
+        self.model_mut().terms.lost_shard(shard);
     }
 
     /// Records that the cluster of a trial is calm from `since` on: fully replicated, with no further fault to come.

@@ -149,7 +149,7 @@ impl<G: Cluster> Generator<G> {
         let is_over = |unique: &mut UniqueWrite| verdict.is_err() || !self.model.may_have(unique.slot, &unique.value);
         self.writes.extract_if(.., is_over).for_each(|unique| record.observer.requests().note_write(unique.write));
         if let Err(Stuck::Wrong(why)) = &verdict {
-            let [first, second] = self.keys.each_ref().map(|key| record.observer.reporter().binary_key(&key.name));
+            let [first, second] = self.keys.each_ref().map(|key| record.observer.reporter().key(&key.name));
             record.violation(Invariant::Linearizable, self.client.now(), format!("{first} and {second}: {why}"));
         }
         record.count(if verdict.is_ok() { "commands: rounds judged" } else { "commands: rounds skipped" }, 1);

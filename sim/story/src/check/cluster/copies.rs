@@ -109,7 +109,7 @@ impl Copies {
         self.replicas.insert((node, shard.id), (replica, shard.range.clone()));
     }
 
-    pub(super) fn drop_remnants(&mut self, node: usize, served: &KeyRange) {
+    pub(crate) fn drop_remnants(&mut self, node: usize, served: &KeyRange) {
         let kept = self.remnants_on(node).iter().flat_map(|remnant| remnant.subtract(vec![served.clone()])).collect();
         self.remnants.insert(node, kept);
     }

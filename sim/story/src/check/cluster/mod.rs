@@ -179,18 +179,10 @@ impl ClusterModel {
         self.copies.lost_folder(node);
     }
 
-    pub(super) fn drop_remnants(&mut self, node: usize, served: &KeyRange) {
-        self.copies.drop_remnants(node, served);
-    }
-
     pub(super) fn end_skew(&mut self, at: Duration) {
         self.skew_ended = at;
         self.intents.past = Past::Unknown;
         self.shards.forget_dead();
         self.rows.end_skew();
-    }
-
-    pub(super) fn lost_shard(&mut self, shard: ShardId) {
-        self.terms.lost_shard(shard);
     }
 }

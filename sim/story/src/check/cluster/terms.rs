@@ -46,7 +46,7 @@ impl Terms {
     }
 
     /// Forgets the elections of `shard`, because all its replicas are lost and its terms start over.
-    pub(super) fn lost_shard(&mut self, shard: ShardId) {
+    pub(crate) fn lost_shard(&mut self, shard: ShardId) {
         self.won.retain(|(of, _), _| *of != shard);
     }
 }

@@ -101,7 +101,7 @@ impl Events {
     }
 }
 
-/// Returns whether reports may show `fact`. Applied entries and similar events are too frequent, and explain nothing.
+/// Returns whether reports may show `fact`. The other events are too frequent, or explain nothing.
 fn is_kept(fact: &TraceEvent) -> bool {
     !fact.is_per_request()
         && !matches!(
@@ -116,6 +116,11 @@ fn is_kept(fact: &TraceEvent) -> bool {
                 | TraceEvent::Quiesced { .. }
                 | TraceEvent::WritesResumed { .. }
                 | TraceEvent::PendingWorkCounts { .. }
+                | TraceEvent::ClusterVersionRequired { .. }
+                | TraceEvent::FencingStatePersisted { .. }
+                | TraceEvent::UserListSent { .. }
+                | TraceEvent::AdminCommandAcknowledged { .. }
+                | TraceEvent::PolicyPersisted { .. }
                 | TraceEvent::Disk(DiskEvent::Committed { .. })
         )
 }

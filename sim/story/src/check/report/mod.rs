@@ -69,19 +69,23 @@ struct Inner {
     last_seen: Duration,
 }
 
+impl Inner {
+    /// Returns the events, in order to add one that happens at `at`.
+    fn events_at(&mut self, at: Duration) -> &mut Events {
+        self.last_seen = at;
+        &mut self.events
+    }
+}
+
 impl Reporter {
     /// Records an event in the simulated world, to be printed with a failure.
     pub fn event(&self, at: Duration, text: String) {
-        let mut inner = lock(&self.0);
-        inner.last_seen = at;
-        inner.events.world(at, text);
+        lock(&self.0).events_at(at).world(at, text);
     }
 
     /// Records a fault that starts at `at` and has the duration `lasts`.
     pub fn fault(&self, at: Duration, lasts: Duration, text: String) {
-        let mut inner = lock(&self.0);
-        inner.last_seen = at;
-        inner.events.fault(at, lasts, text);
+        lock(&self.0).events_at(at).fault(at, lasts, text);
     }
 
     /// Returns all faults so far, each with the interval in which it was active.
@@ -91,9 +95,7 @@ impl Reporter {
 
     /// Records that all faults are healed.
     pub fn healed(&self, at: Duration) {
-        let mut inner = lock(&self.0);
-        inner.last_seen = at;
-        inner.events.healed(at);
+        lock(&self.0).events_at(at).healed(at);
     }
 
     /// Records the start of a second cluster, which reuses the names of nodes, stores and shards. The story and all
@@ -123,15 +125,10 @@ impl Reporter {
     }
 
     /// Describes a key, with the shard that currently owns it.
-    pub fn key(&self, key: &str) -> String {
-        self.binary_key(key.as_bytes())
-    }
-
-    /// As [`Self::key`], for a key that need not be UTF-8.
-    pub fn binary_key(&self, key: &[u8]) -> String {
-        let inner = lock(&self.0);
+    pub fn key(&self, key: impl AsRef<[u8]>) -> String {
+        let (inner, key) = (lock(&self.0), key.as_ref());
         let shard = inner.events.holder(key, inner.last_seen).map_or(String::new(), |shard| format!(" of {shard}"));
-        format!("key {}{shard}", show::text(&String::from_utf8_lossy(key)))
+        format!("key {}{shard}", show::bytes(key))
     }
 
     /// Records a violation that a check has found.
@@ -192,9 +189,7 @@ impl Reporter {
     }
 
     pub(super) fn fact(&self, node: usize, at: Duration, fact: &TraceEvent) {
-        let mut inner = lock(&self.0);
-        inner.events.fact(node, at, fact);
-        inner.last_seen = at;
+        lock(&self.0).events_at(at).fact(node, at, fact);
     }
 
     /// Takes the violations, and the story of the events that led to the first one. `explain` may add to each message.

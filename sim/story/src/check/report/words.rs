@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{DiskEvent, Peer, PeerRole, Shard, ShardId, TraceEvent};
+use matrixkv::types::{DecisionKind, DiskEvent, Peer, PeerRole, Shard, ShardId, TraceEvent};
 
 use super::events::What;
 use crate::show;
@@ -16,15 +16,9 @@ impl Known {
     pub(super) fn describe(&mut self, what: &What) -> Option<String> {
         match what {
             What::World(text) => Some(text.clone()),
-            What::Fact(_, TraceEvent::Decision(_, text)) if text.ends_with("operator done") => None,
-            What::Fact(
-                _,
-                TraceEvent::ClusterVersionRequired { .. }
-                | TraceEvent::FencingStatePersisted { .. }
-                | TraceEvent::UserListSent { .. }
-                | TraceEvent::AdminCommandAcknowledged { .. }
-                | TraceEvent::PolicyPersisted { .. },
-            ) => None,
+            What::Fact(_, TraceEvent::Decision(DecisionKind::OperatorEnd, text)) if text.ends_with("operator done") => {
+                None
+            }
             What::Fact(node, TraceEvent::Decision(_, text)) => Some(format!("Prophet on node{node}: {text}")),
             What::Fact(node, fact) => self.describe_fact(fact).map(|text| format!("node{node}: {text}")),
         }
