@@ -69,25 +69,15 @@ fn kind(fact: &TraceEvent) -> Option<(ShardId, u8)> {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::ReplicaId;
-
     use super::*;
+    use crate::check::fixtures::*;
 
     #[test]
     fn the_order_and_the_nodes_count() {
         let reached = |facts: &[(usize, u64)]| {
             let mut coverage = Coverage::default();
             for (node, index) in facts {
-                let (shard, replica) = (ShardId(3), ReplicaId(1 + *node as u64));
-                let fact = TraceEvent::ReplicaOpened {
-                    shard,
-                    replica,
-                    index: *index,
-                    rolling_hash: 0,
-                    term: 0,
-                    vote: ReplicaId::NONE,
-                };
-                coverage.fact(*node, Duration::from_secs(1), &fact);
+                coverage.fact(*node, Duration::from_secs(1), &opened(SHARD, 1 + *node as u64, *index, 0));
             }
             coverage.take()
         };

@@ -15,6 +15,8 @@
 
 mod cluster;
 pub(crate) mod coverage;
+#[cfg(test)]
+mod fixtures;
 pub mod leftovers;
 pub mod linear;
 pub mod matching;

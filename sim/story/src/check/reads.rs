@@ -237,9 +237,10 @@ fn explain(key: &[u8], changes: &[Applied], found: Option<u64>, asked: Duration)
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, ReplicaId, RowChange, RowChangeCause, ShardId, TraceEvent, TracedRowSummary};
+    use matrixkv::types::{RowChange, TracedRowSummary};
 
     use super::*;
+    use crate::check::fixtures::*;
 
     const fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
@@ -250,19 +251,10 @@ mod tests {
         let mut model = ClusterModel::default();
         let writes = [("a", Some("1")), ("b", Some("1")), ("a", Some("2")), ("b", Some("1")), ("a", None)];
         for (index, (key, value)) in (1..).zip(writes) {
-            let state = |version| TracedRowSummary { version, ..TracedRowSummary::default() };
-            let change = RowChange {
-                key: key.into(),
-                epoch: Epoch::FIRST,
-                shard_time_millis: 0,
-                cause: RowChangeCause::Write { id: None, is_done: true },
-                before: state(Some(0)),
-                after: state(value.map(|_| index)),
-                is_locked: false,
-                value_hash: value.map(|value| xxh3_64(value.as_bytes())),
-            };
-            let fact =
-                TraceEvent::RowChanged { shard: ShardId(3), replica: ReplicaId(1), index, command: 0, step: 0, change };
+            let row = |version| TracedRowSummary { version, ..NO_ROW };
+            let write = change(WRITE, 0, row(Some(0)), row(value.map(|_| index)));
+            let value_hash = value.map(|value| xxh3_64(value.as_bytes()));
+            let fact = changed(SHARD, 1, index, RowChange { key: key.into(), value_hash, ..write });
             model.fact(0, secs(10 * index), &fact);
         }
         requests.judge(&model, &KeyRange::of_key(b"unknown")).pop().map(|violation| violation.message)

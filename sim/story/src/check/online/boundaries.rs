@@ -40,19 +40,16 @@ impl Check for Boundaries {
 mod tests {
     use std::time::Duration;
 
-    use matrixkv::types::{Epoch, KeyRange, ReplicaId, Shard, ShardId};
+    use matrixkv::types::ReplicaId;
 
     use super::*;
-    use crate::check::online::tests::Rig;
+    use crate::check::{fixtures::*, online::tests::Rig};
 
     #[test]
     fn only_an_administrator_removes_an_administrators_boundary() {
-        let frozen = |version| {
-            let (range, epoch) = (KeyRange { start: b"m".into(), end: Vec::new() }, Epoch { conf_ver: 1, version });
-            TraceEvent::ShardFrozen {
-                replica: ReplicaId(1),
-                shard: Shard { id: ShardId(version), range, epoch, peers: vec![] },
-            }
+        let frozen = |version| TraceEvent::ShardFrozen {
+            replica: ReplicaId(1),
+            shard: shard(version, "m", "", 1, version, &[]),
         };
         let (mut boundaries, at) = (Rig::<Boundaries>::default(), Duration::from_secs);
         let split = boundaries.model.intents.boundaries.begin("m", true, at(1));

@@ -145,11 +145,7 @@ impl Vote {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::{Leadership, online::tests::Rig};
-
-    fn won(shard: u64, replica: u64, term: u64) -> TraceEvent {
-        TraceEvent::BecameLeader { shard: ShardId(shard), replica: ReplicaId(replica), term }
-    }
+    use crate::check::{Leadership, fixtures::won, online::tests::Rig};
 
     fn transferring(to: u64) -> TraceEvent {
         TraceEvent::TransferringLeader { shard: ShardId(1), replica: ReplicaId(1), to: ReplicaId(to) }

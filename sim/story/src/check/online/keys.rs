@@ -248,43 +248,13 @@ fn describe(TracedRowSummary { hash, version, expiry, .. }: TracedRowSummary) ->
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, KeyRange, Shard};
+    use matrixkv::types::{Epoch, KeyRange};
 
     use super::*;
-    use crate::check::online::tests::Rig;
-
-    const WRITE: RowChangeCause = RowChangeCause::Write { id: None, is_done: true };
-    const NONE: TracedRowSummary = TracedRowSummary { hash: 0, bytes: 0, version: None, expiry: None };
-
-    fn value(version: u64) -> TracedRowSummary {
-        TracedRowSummary { hash: version, bytes: 1, version: Some(version), expiry: Some(500) }
-    }
-
-    fn change(cause: RowChangeCause, time: u64, before: TracedRowSummary, after: TracedRowSummary) -> RowChange {
-        RowChange {
-            key: "k".into(),
-            epoch: Epoch::FIRST,
-            shard_time_millis: time,
-            cause,
-            before,
-            after,
-            is_locked: false,
-            value_hash: None,
-        }
-    }
+    use crate::check::{fixtures::*, online::tests::Rig};
 
     fn apply(keys: &mut Rig<Keys>, replica: u64, index: u64, change: RowChange) -> Found {
-        keys.fact(
-            0,
-            &TraceEvent::RowChanged {
-                shard: ShardId(3),
-                replica: ReplicaId(replica),
-                index,
-                command: 0,
-                step: 0,
-                change,
-            },
-        )
+        keys.fact(0, &changed(SHARD, replica, index, change))
     }
 
     /// Applies `changes` on one replica, and returns the first violation.
@@ -297,8 +267,8 @@ mod tests {
     fn a_version_rises_over_a_delete_and_a_split() {
         let after_split = |version| {
             let again =
-                RowChange { epoch: Epoch { conf_ver: 1, version: 2 }, ..change(WRITE, 0, NONE, value(version)) };
-            judge([change(WRITE, 0, NONE, value(7)), change(WRITE, 0, value(7), NONE), again])
+                RowChange { epoch: Epoch { conf_ver: 1, version: 2 }, ..change(WRITE, 0, NO_ROW, value(version)) };
+            judge([change(WRITE, 0, NO_ROW, value(7)), change(WRITE, 0, value(7), NO_ROW), again])
         };
         assert_eq!(after_split(8), None);
         assert!(after_split(7).unwrap().ends_with("writes version 7 after version 7"));
@@ -308,9 +278,9 @@ mod tests {
     fn each_step_of_a_command_finds_the_row_of_the_step_before() {
         let second_finds = |version| {
             let mut keys = Rig::<Keys>::default();
-            let changes = [change(WRITE, 0, NONE, value(1)), change(WRITE, 0, value(version), value(2))];
-            assert_eq!(apply(&mut keys, 1, 5, change(WRITE, 0, NONE, NONE)), None);
-            let (shard, replica) = (ShardId(3), ReplicaId(1));
+            let changes = [change(WRITE, 0, NO_ROW, value(1)), change(WRITE, 0, value(version), value(2))];
+            assert_eq!(apply(&mut keys, 1, 5, change(WRITE, 0, NO_ROW, NO_ROW)), None);
+            let (shard, replica) = (SHARD, ReplicaId(1));
             (0..).zip(changes).find_map(|(step, change)| {
                 keys.fact(0, &TraceEvent::RowChanged { shard, replica, index: 6, command: 0, step, change })
             })
@@ -321,8 +291,9 @@ mod tests {
 
     #[test]
     fn time_goes_on_and_a_value_stays_until_its_expiry() {
-        let removed_at =
-            |time| judge([change(WRITE, 100, NONE, value(1)), change(RowChangeCause::Expiry, time, value(1), NONE)]);
+        let removed_at = |time| {
+            judge([change(WRITE, 100, NO_ROW, value(1)), change(RowChangeCause::Expiry, time, value(1), NO_ROW)])
+        };
         assert_eq!(removed_at(501), None);
         assert!(removed_at(500).unwrap().contains("as expired"));
         assert!(removed_at(99).unwrap().contains("goes back"));
@@ -332,7 +303,7 @@ mod tests {
     fn a_value_keeps_its_length_while_it_keeps_its_version() {
         let rewritten = |bytes| {
             let after = TracedRowSummary { hash: 9, bytes, ..value(1) };
-            judge([change(WRITE, 0, NONE, value(1)), change(RowChangeCause::Expiry, 0, value(1), after)])
+            judge([change(WRITE, 0, NO_ROW, value(1)), change(RowChangeCause::Expiry, 0, value(1), after)])
         };
         assert_eq!(rewritten(1), None);
         assert!(rewritten(0).unwrap().contains("0 of the 1 bytes"));
@@ -340,10 +311,10 @@ mod tests {
 
     #[test]
     fn a_merge_moves_a_ttl_to_another_clock() {
-        let right = Shard { id: ShardId(3), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
+        let right = shard(SHARD.0, "", "", 1, Epoch::FIRST.version, &[]);
         let then = |change| {
             let mut keys = Rig::<Keys>::default();
-            apply(&mut keys, 1, 6, self::change(WRITE, 400, NONE, value(1)));
+            apply(&mut keys, 1, 6, self::change(WRITE, 400, NO_ROW, value(1)));
             keys.fact(0, &TraceEvent::ShardFrozen { replica: ReplicaId(1), shard: right.clone() });
             apply(&mut keys, 1, 7, change).map(|(_, why)| why)
         };
@@ -359,11 +330,10 @@ mod tests {
     #[test]
     fn only_values_from_before_a_range_deletion_are_swept() {
         let then = |deleted_at, cause| {
-            let (mut keys, shard, replica) = (Rig::<Keys>::default(), ShardId(3), ReplicaId(1));
-            let (epoch, range) = (Epoch::FIRST, KeyRange::all());
-            keys.fact(0, &TraceEvent::RangeDeleted { shard, replica, index: deleted_at, command: 0, epoch, range });
-            apply(&mut keys, 1, 7, change(WRITE, 0, NONE, value(1)));
-            apply(&mut keys, 1, 9, change(cause, 0, value(1), NONE)).map(|(_, why)| why)
+            let mut keys = Rig::<Keys>::default();
+            keys.fact(0, &all_deleted(deleted_at));
+            apply(&mut keys, 1, 7, change(WRITE, 0, NO_ROW, value(1)));
+            apply(&mut keys, 1, 9, change(cause, 0, value(1), NO_ROW)).map(|(_, why)| why)
         };
         assert_eq!((then(8, RowChangeCause::RangeTombstoneSweep), then(6, WRITE)), (None, None));
         assert_eq!(then(9, RowChangeCause::RangeTombstoneSweep), None, "the deletion itself sweeps the first rows");
@@ -374,7 +344,8 @@ mod tests {
     #[test]
     fn a_locked_key_changes_only_at_its_release() {
         let locked = || RowChange { is_locked: true, ..change(RowChangeCause::Lock, 0, value(1), value(1)) };
-        let then = |cause, is_locked| judge([locked(), RowChange { is_locked, ..change(cause, 501, value(1), NONE) }]);
+        let then =
+            |cause, is_locked| judge([locked(), RowChange { is_locked, ..change(cause, 501, value(1), NO_ROW) }]);
         assert_eq!(then(RowChangeCause::Transaction { id: None }, false), None);
         for (cause, is_locked) in
             [(WRITE, false), (RowChangeCause::Expiry, false), (RowChangeCause::Transaction { id: None }, true)]
@@ -391,7 +362,7 @@ mod tests {
     #[test]
     fn an_id_is_applied_once_in_ten_minutes() {
         let once = RowChangeCause::Write { id: Some([1; 16]), is_done: true };
-        let again_at = |time| judge([change(once, 1, NONE, value(1)), change(once, time, value(1), value(2))]);
+        let again_at = |time| judge([change(once, 1, NO_ROW, value(1)), change(once, time, value(1), value(2))]);
         assert_eq!(again_at(600_002), None);
         assert!(again_at(600_001).unwrap().contains("with an id again"));
     }
@@ -399,26 +370,22 @@ mod tests {
     #[test]
     fn the_replica_that_finds_another_row_is_blamed_even_if_it_reports_first() {
         let mut keys = Rig::<Keys>::default();
-        apply(&mut keys, 1, 6, change(WRITE, 0, value(1), NONE));
+        apply(&mut keys, 1, 6, change(WRITE, 0, value(1), NO_ROW));
         let (invariant, why) = apply(&mut keys, 2, 7, change(WRITE, 0, value(1), value(3))).unwrap();
         assert!(invariant == Invariant::Applied && why.contains("replica-2 on node0 is the odd replica"), "{why}");
-        assert_eq!(apply(&mut keys, 1, 7, change(WRITE, 0, NONE, value(2))), None);
-        assert_eq!(keys.check.first_difference(ShardId(3), 7, [1, 2].map(ReplicaId)), Some(&"k".into()));
+        assert_eq!(apply(&mut keys, 1, 7, change(WRITE, 0, NO_ROW, value(2))), None);
+        assert_eq!(keys.check.first_difference(SHARD, 7, [1, 2].map(ReplicaId)), Some(&"k".into()));
     }
 
     #[test]
     fn a_lost_majority_may_lose_writes_but_repeats_no_version() {
         let after_loss = |version| {
             let mut keys = Rig::<Keys>::default();
-            apply(&mut keys, 1, 6, change(WRITE, 9, NONE, value(7)));
+            apply(&mut keys, 1, 6, change(WRITE, 9, NO_ROW, value(7)));
             keys.fact(0, &TraceEvent::RecoveryForced { range: KeyRange::all(), epoch: Epoch::FIRST });
-            assert_eq!(apply(&mut keys, 2, 7, change(WRITE, 0, NONE, value(1))), None);
-            apply(
-                &mut keys,
-                3,
-                8,
-                RowChange { epoch: Epoch::FIRST.after_quorum_loss(), ..change(WRITE, 0, value(1), value(version)) },
-            )
+            assert_eq!(apply(&mut keys, 2, 7, change(WRITE, 0, NO_ROW, value(1))), None);
+            let epoch = Epoch::FIRST.after_quorum_loss();
+            apply(&mut keys, 3, 8, RowChange { epoch, ..change(WRITE, 0, value(1), value(version)) })
         };
         assert_eq!(after_loss(8), None);
         assert!(after_loss(2).is_some());

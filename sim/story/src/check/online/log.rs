@@ -230,26 +230,13 @@ impl Step {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, KeyRange, ReplicaId, Shard};
+    use matrixkv::types::{Epoch, KeyRange, ReplicaId};
 
     use super::*;
-    use crate::check::online::tests::Rig;
-
-    const SHARD: ShardId = ShardId(3);
+    use crate::check::{fixtures::*, online::tests::Rig};
 
     fn applied(replica: u64, index: u64, term: u64, rolling_hash: u64, data_hash: u64) -> TraceEvent {
         TraceEvent::EntryApplied { shard: SHARD, replica: ReplicaId(replica), index, term, rolling_hash, data_hash }
-    }
-
-    fn opened(replica: u64, index: u64, rolling_hash: u64) -> TraceEvent {
-        TraceEvent::ReplicaOpened {
-            shard: SHARD,
-            replica: ReplicaId(replica),
-            index,
-            rolling_hash,
-            term: 5,
-            vote: ReplicaId::NONE,
-        }
     }
 
     fn invariant(found: Found) -> Option<Invariant> {
@@ -260,7 +247,7 @@ mod tests {
     fn replicas_that_agree_are_fine() {
         let mut logs = Rig::<Logs>::default();
         for node in 0..3 {
-            assert!(logs.fact(node, &opened(node as u64, 5, 50)).is_none());
+            assert!(logs.fact(node, &opened(SHARD, node as u64, 5, 50)).is_none());
             assert!(logs.fact(node, &applied(node as u64, 6, 1, 60, 600)).is_none());
             assert!(logs.fact(node, &applied(node as u64, 8, 2, 80, 800)).is_none());
         }
@@ -279,9 +266,8 @@ mod tests {
     fn only_the_source_of_a_recovery_may_apply_an_entry_that_was_replaced() {
         let after_recovery_on = |node, entry: TraceEvent| {
             let (mut logs, range, epoch) = (Rig::<Logs>::default(), KeyRange::all(), Epoch::FIRST);
-            let shard = Shard { id: SHARD, range: range.clone(), epoch, peers: Vec::new() };
             logs.fact(0, &applied(1, 6, 2, 60, 600));
-            logs.fact(1, &TraceEvent::DescriptorChanged { replica: ReplicaId(2), shard, voters: None });
+            logs.fact(1, &described(shard(1, "", "", 1, 1, &[2])));
             logs.fact(node, &TraceEvent::RecoveryForced { range, epoch });
             invariant(logs.fact(1, &entry))
         };
@@ -303,11 +289,11 @@ mod tests {
     #[test]
     fn an_index_is_applied_once_per_incarnation() {
         let mut logs = Rig::<Logs>::default();
-        logs.fact(0, &opened(1, 5, 50));
+        logs.fact(0, &opened(SHARD, 1, 5, 50));
         logs.fact(0, &applied(1, 6, 1, 60, 600));
         assert_eq!(invariant(logs.fact(0, &applied(1, 6, 1, 60, 600))), Some(Invariant::Applied));
         logs.started(0);
-        assert!(logs.fact(0, &opened(1, 5, 50)).is_none(), "what was not synced may be applied again");
+        assert!(logs.fact(0, &opened(SHARD, 1, 5, 50)).is_none(), "what was not synced may be applied again");
         assert!(logs.fact(0, &applied(1, 6, 1, 60, 600)).is_none());
     }
 
@@ -316,21 +302,21 @@ mod tests {
         let mut logs = Rig::<Logs>::default();
         logs.fact(0, &applied(1, 6, 1, 60, 600));
         logs.fact(0, &applied(1, 7, 1, 70, 700));
-        assert_eq!(invariant(logs.fact(0, &opened(1, 6, 70))), Some(Invariant::Applied));
+        assert_eq!(invariant(logs.fact(0, &opened(SHARD, 1, 6, 70))), Some(Invariant::Applied));
     }
 
     #[test]
     fn an_installation_ends_before_anything_else() {
         let installing = |index| TraceEvent::InstallingSnapshot { shard: SHARD, replica: ReplicaId(1), index };
         let mut logs = Rig::<Logs>::default();
-        assert_eq!(logs.fact(0, &opened(1, 5, 0)), None);
+        assert_eq!(logs.fact(0, &opened(SHARD, 1, 5, 0)), None);
         assert_eq!(logs.fact(0, &installing(9)), None);
         logs.started(0);
-        assert_eq!(logs.fact(0, &opened(1, 5, 0)), None);
+        assert_eq!(logs.fact(0, &opened(SHARD, 1, 5, 0)), None);
         assert!(logs.fact(0, &applied(1, 6, 1, 6, 6)).is_some(), "it goes on with half its rows");
         assert!(logs.fact(0, &installing(12)).is_some(), "the earlier one is forgotten");
         logs.started(0);
-        assert_eq!(logs.fact(0, &opened(1, 12, 1)), None, "the node died before reporting the finished install");
+        assert_eq!(logs.fact(0, &opened(SHARD, 1, 12, 1)), None, "the node died before reporting the finished install");
         assert_eq!(logs.fact(0, &applied(1, 13, 1, 13, 13)), None);
     }
 }

@@ -57,17 +57,11 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{KeyRange, Peer, PeerRole, ReplicaId, StoreId};
-
     use super::*;
-    use crate::check::online::tests::Rig;
+    use crate::check::{fixtures, online::tests::Rig};
 
     fn described(conf_ver: u64, voters: u64) -> TraceEvent {
-        let peer = |n| Peer { replica: ReplicaId(n), store: StoreId(n), role: PeerRole::Voter };
-        let epoch = Epoch { conf_ver, version: 1 };
-        let peers = (1..=voters).map(peer).collect();
-        let shard = Shard { id: ShardId(1), range: KeyRange { start: vec![], end: vec![] }, epoch, peers };
-        TraceEvent::DescriptorChanged { replica: ReplicaId(1), shard, voters: None }
+        fixtures::described(fixtures::shard(1, "", "", conf_ver, 1, &Vec::from_iter(1..=voters)))
     }
 
     #[test]

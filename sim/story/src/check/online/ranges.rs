@@ -221,26 +221,10 @@ fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, KeyRange, Peer, PeerRole, RowChange, RowChangeCause, TracedRowSummary};
+    use matrixkv::types::{Peer, RowChange, RowChangeCause};
 
     use super::*;
-    use crate::check::online::tests::Rig;
-
-    fn shard(id: u64, start: &str, end: &str, conf_ver: u64, version: u64, replicas: &[u64]) -> Shard {
-        let peer =
-            |replica: &u64| Peer { replica: ReplicaId(*replica), store: StoreId(*replica % 10), role: PeerRole::Voter };
-        Shard {
-            id: ShardId(id),
-            range: KeyRange { start: start.into(), end: end.into() },
-            epoch: Epoch { conf_ver, version },
-            peers: replicas.iter().map(peer).collect(),
-        }
-    }
-
-    fn described(shard: Shard) -> TraceEvent {
-        let voters = Some(shard.peers.iter().map(|peer| peer.replica).collect());
-        TraceEvent::DescriptorChanged { replica: shard.peers[0].replica, shard, voters }
-    }
+    use crate::check::{fixtures::*, online::tests::Rig};
 
     #[test]
     fn a_removed_replica_that_is_a_member_again_and_a_phantom_voter_are_reported() {
@@ -277,7 +261,7 @@ mod tests {
             if recovers {
                 ranges.fact(3, &TraceEvent::RecoveryForced { range: whole.range.clone(), epoch: whole.epoch });
             }
-            let found = ranges.fact(3, &TraceEvent::ReplicaDestroyed { shard: whole.id, replica: ReplicaId(13) });
+            let found = ranges.fact(3, &destroyed(1, 13));
             assert_eq!(found.is_none(), is_fine, "{lost} lost, {recovers}: {found:?}");
         }
     }
@@ -291,7 +275,7 @@ mod tests {
         assert_eq!(ranges.fact(0, &TraceEvent::Split { replica, left, right, is_leader: true }), None);
         assert_eq!(ranges.fact(0, &described(shard(1, "", "m", 2, 2, &[11, 12]))), None);
         assert_eq!(ranges.fact(1, &described(shard(1, "", "m", 3, 2, &[12]))), None);
-        assert_eq!(ranges.fact(0, &TraceEvent::ReplicaDestroyed { shard: ShardId(1), replica }), None);
+        assert_eq!(ranges.fact(0, &destroyed(1, 11)), None);
         assert_eq!(ranges.model.shards.count(), 2);
     }
 
@@ -300,8 +284,8 @@ mod tests {
         let (left, right) = (shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 5, &[21, 22]));
         let halves = || {
             let mut ranges = Rig::<Ranges>::default();
-            ranges.fact(0, &opened(left.id, ReplicaId(11)));
-            ranges.fact(1, &opened(right.id, ReplicaId(22)));
+            ranges.fact(0, &opened(left.id, 11, 5, 0));
+            ranges.fact(1, &opened(right.id, 22, 5, 0));
             for half in [&left, &right] {
                 assert_eq!(ranges.fact(0, &described(half.clone())), None);
             }
@@ -313,8 +297,6 @@ mod tests {
             left: shard(1, "", "", 1, version, &[11]),
             right: right.clone(),
         };
-        let destroyed =
-            |shard, replica| TraceEvent::ReplicaDestroyed { shard: ShardId(shard), replica: ReplicaId(replica) };
         assert!(halves().fact(0, &described(shard(1, "", "", 1, 6, &[11]))).is_some(), "it grows without a merge");
         assert!(halves().fact(0, &merged(3)).is_some(), "the version of the right keys goes back");
         let mut ranges = halves();
@@ -323,53 +305,36 @@ mod tests {
         }
         assert_eq!(ranges.fact(1, &described(shard(2, "m", "", 2, 5, &[22]))), None, "a late change of members");
         assert!(ranges.model.shards.count() == 1 && ranges.model.shards.lingering().is_some());
-        let (epoch, row) = (right.epoch.after_quorum_loss(), TracedRowSummary::default());
-        let change = RowChange {
-            key: "x".into(),
-            epoch,
-            shard_time_millis: 0,
-            cause: RowChangeCause::Lock,
-            before: row,
-            after: row,
-            is_locked: true,
-            value_hash: None,
-        };
-        let wrote =
-            TraceEvent::RowChanged { shard: right.id, replica: ReplicaId(22), index: 9, command: 0, step: 0, change };
+        let (epoch, lock) = (right.epoch.after_quorum_loss(), change(RowChangeCause::Lock, 0, NO_ROW, NO_ROW));
+        let wrote = changed(right.id, 22, 9, RowChange { key: "x".into(), epoch, is_locked: true, ..lock });
         assert!(ranges.fact(1, &wrote).is_some(), "it is back");
         assert!(ranges.fact(0, &destroyed(1, 11)).is_some(), "a member of the living shard");
-    }
-
-    fn opened(shard: ShardId, replica: ReplicaId) -> TraceEvent {
-        TraceEvent::ReplicaOpened { shard, replica, index: 5, rolling_hash: 0, term: 5, vote: ReplicaId::NONE }
     }
 
     #[test]
     fn a_replica_that_was_removed_lingers_until_it_is_destroyed() {
         let mut ranges = Rig::<Ranges>::default();
-        let (shard_id, replica) = (ShardId(1), ReplicaId(11));
-        ranges.fact(0, &opened(shard_id, replica));
+        ranges.fact(0, &opened(SHARD, 11, 5, 0));
         ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11, 12])));
         assert_eq!(ranges.model.shards.lingering(), None);
         ranges.fact(1, &described(shard(1, "", "", 2, 1, &[12])));
         assert!(ranges.model.shards.lingering().is_some());
-        ranges.fact(0, &TraceEvent::ReplicaDestroyed { shard: shard_id, replica });
+        ranges.fact(0, &destroyed(1, 11));
         assert_eq!(ranges.model.shards.lingering(), None);
     }
 
     #[test]
     fn a_replica_whose_destruction_was_never_reported_does_not_linger() {
         let mut ranges = Rig::<Ranges>::default();
-        let (shard_id, replica) = (ShardId(1), ReplicaId(11));
-        ranges.fact(0, &opened(shard_id, replica));
+        ranges.fact(0, &opened(SHARD, 11, 5, 0));
         ranges.fact(1, &described(shard(1, "", "", 2, 1, &[12])));
         assert!(ranges.model.shards.lingering().is_some());
         ranges.started(0);
         assert_eq!(ranges.model.shards.lingering(), None, "it is not on the disk");
-        ranges.fact(0, &opened(shard_id, replica));
+        ranges.fact(0, &opened(SHARD, 11, 5, 0));
         assert!(ranges.model.shards.lingering().is_some(), "it is on the disk");
         ranges.started(0);
-        ranges.fact(0, &TraceEvent::Quarantined { shard: shard_id, replica, reason: String::new() });
+        ranges.fact(0, &TraceEvent::Quarantined { shard: SHARD, replica: ReplicaId(11), reason: String::new() });
         assert!(ranges.model.shards.lingering().is_some(), "it is on the disk, but unreadable");
     }
 
@@ -390,8 +355,7 @@ mod tests {
         assert_eq!(ranges.check.time_passes(), None, "both halves were reported");
         let mut ranges = Rig::<Ranges>::default();
         assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
-        let (shard, replica) = (ShardId(1), ReplicaId(11));
-        assert!(ranges.fact(0, &TraceEvent::ReplicaDestroyed { shard, replica }).is_some(), "a member is destroyed");
-        assert!(ranges.fact(0, &opened(shard, replica)).is_some(), "it comes back");
+        assert!(ranges.fact(0, &destroyed(1, 11)).is_some(), "a member is destroyed");
+        assert!(ranges.fact(0, &opened(SHARD, 11, 5, 0)).is_some(), "it comes back");
     }
 }

@@ -54,38 +54,28 @@ fn judge(
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, ReplicaId, Shard, TraceEvent};
+    use matrixkv::types::TraceEvent;
 
     use super::*;
-    use crate::check::online::tests::Rig;
+    use crate::check::{fixtures::*, online::tests::Rig};
 
     #[test]
     fn a_replica_that_has_missed_a_split_leaves_a_copy_of_the_other_half() {
-        let range = |start: &str, end: &str| KeyRange { start: start.into(), end: end.into() };
-        let described = |id, version, range| {
-            let shard = Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers: Vec::new() };
-            TraceEvent::DescriptorChanged { replica: ReplicaId(id), shard, voters: None }
-        };
         let is_last = |loses_half, keeps_remnant| {
             let mut removals = Rig::<Removals>::default();
-            removals.fact(0, &described(1, 1, range("", "")));
-            removals.fact(1, &described(1, 2, range("", "m")));
-            removals.fact(2, &described(2, 2, range("m", "")));
+            removals.fact(0, &described(shard(1, "", "", 1, 1, &[1])));
+            removals.fact(1, &described(shard(1, "", "m", 1, 2, &[1])));
+            removals.fact(2, &described(shard(2, "m", "", 1, 2, &[2])));
             if loses_half {
                 removals.lost_folder(2);
             }
             if keeps_remnant {
-                removals.fact(0, &TraceEvent::OrphanedRangeKept { range: range("m", "") });
-            }
-            let by_removal =
-                removals.fact(0, &TraceEvent::ReplicaDestroyed { shard: ShardId(1), replica: ReplicaId(1) });
-            (
-                by_removal.is_some(),
                 removals
-                    .check
-                    .claim(0, &ReadTraceEvent::OrphanedRangeDropped(KeyRange::all()), &removals.model)
-                    .is_some(),
-            )
+                    .fact(0, &TraceEvent::OrphanedRangeKept { range: KeyRange { start: "m".into(), end: Vec::new() } });
+            }
+            let by_removal = removals.fact(0, &destroyed(1, 1));
+            let dropped = ReadTraceEvent::OrphanedRangeDropped(KeyRange::all());
+            (by_removal.is_some(), removals.check.claim(0, &dropped, &removals.model).is_some())
         };
         assert_eq!([is_last(false, false), is_last(false, true)], [(false, false); 2]);
         assert_eq!([is_last(true, false), is_last(true, true)], [(true, false), (false, true)]);

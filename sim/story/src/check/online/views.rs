@@ -140,35 +140,17 @@ fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: ShardHistoryPosition, en
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, ReplicaId, RowChange, RowChangeCause, TraceEvent, TracedRowSummary};
+    use matrixkv::types::Epoch;
 
     use super::*;
-    use crate::check::online::tests::Rig;
-
-    const SHARD: ShardId = ShardId(3);
+    use crate::check::{fixtures::*, online::tests::Rig};
 
     /// Checks `claims` against a history in which `k` gets version 1 with a TTL at index 6, and a range deletion
     /// removes it at index 8.
     fn judge(claims: &[ReadTraceEvent]) -> Option<String> {
-        let (mut views, replica, epoch) = (Rig::<Views>::default(), ReplicaId(1), Epoch::FIRST);
-        let (before, after) =
-            (TracedRowSummary::default(), TracedRowSummary { hash: 1, bytes: 1, version: Some(1), expiry: Some(9) });
-        let cause = RowChangeCause::Write { id: None, is_done: true };
-        let change = RowChange {
-            key: "k".into(),
-            epoch,
-            shard_time_millis: 0,
-            cause,
-            before,
-            after,
-            is_locked: false,
-            value_hash: None,
-        };
-        views.fact(0, &TraceEvent::RowChanged { shard: SHARD, replica, index: 6, command: 0, step: 0, change });
-        views.fact(
-            0,
-            &TraceEvent::RangeDeleted { shard: SHARD, replica, index: 8, command: 0, epoch, range: KeyRange::all() },
-        );
+        let mut views = Rig::<Views>::default();
+        views.fact(0, &changed(SHARD, 1, 6, change(WRITE, 0, NO_ROW, value(1))));
+        views.fact(0, &all_deleted(8));
         claims.iter().find_map(|claim| views.check.claim(1, claim, &views.model)).map(|(_, why)| why)
     }
 

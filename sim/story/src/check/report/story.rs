@@ -238,31 +238,14 @@ impl Scene {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, StoreId};
-
     use super::*;
-    use crate::history::{Event, EventType, Function, Value, operations};
+    use crate::{
+        check::fixtures::*,
+        history::{Event, EventType, Function, Value, operations},
+    };
 
     fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
-    }
-
-    /// Returns the descriptor event of a shard with one replica, on store `node + 1`.
-    fn candidates(id: u64, (start, end): (&str, &str), version: u64, node: u64) -> TraceEvent {
-        let (replica, store) = (ReplicaId(10 * id + node), StoreId(node + 1));
-        let range = KeyRange { start: start.into(), end: end.into() };
-        let peers = vec![Peer { replica, store, role: PeerRole::Voter }];
-        let shard = Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers };
-        TraceEvent::DescriptorChanged { replica, shard, voters: None }
-    }
-
-    fn leads(shard: u64, term: u64) -> TraceEvent {
-        TraceEvent::BecameLeader { shard: ShardId(shard), replica: ReplicaId(1), term }
-    }
-
-    fn opened(shard: u64) -> TraceEvent {
-        let (shard, replica, vote) = (ShardId(shard), ReplicaId(1), ReplicaId::NONE);
-        TraceEvent::ReplicaOpened { shard, replica, index: 5, rolling_hash: 0, term: 5, vote }
     }
 
     fn texts(story: &Story) -> Vec<&str> {
@@ -272,9 +255,9 @@ mod tests {
     /// Returns the events of two shards: shard 1 on node 1 has the keys below "m", and shard 2 on node 2 has the rest.
     fn two_shards() -> Events {
         let mut events = Events::default();
-        for (node, range) in [(1, ("", "m")), (2, ("m", ""))] {
-            events.fact(node, secs(0), &opened(node as u64));
-            events.fact(node, secs(0), &candidates(node as u64, range, 1, node as u64));
+        for (id, start, end) in [(1, "", "m"), (2, "m", "")] {
+            events.fact(id as usize, secs(0), &opened(ShardId(id), 1, 5, 0));
+            events.fact(id as usize, secs(0), &described(shard(id, start, end, 1, 1, &[11 * id])));
         }
         events
     }
@@ -286,7 +269,7 @@ mod tests {
             events.fault(secs(at), secs(lasts), text.into());
         }
         for (node, at) in [(1, 5), (2, 5), (1, 12)] {
-            events.fact(node, secs(at), &leads(node as u64, at));
+            events.fact(node, secs(at), &won(node as u64, 1, at));
             events.world(secs(at), format!("node{node} starts"));
         }
         let event = |second: u64, process, event_type, f, value: Option<&str>| {
@@ -324,7 +307,7 @@ mod tests {
     fn only_the_closest_events_are_shown_and_a_fault_always() {
         let mut events = two_shards();
         events.fault(secs(1), secs(1), "kill: node1".into());
-        (2..200).for_each(|at| events.fact(1, secs(at), &leads(1, at)));
+        (2..200).for_each(|at| events.fact(1, secs(at), &won(1, 1, at)));
         let violation = Violation::new(Invariant::Applied, secs(150), "shard-1: replica-1 differs".into());
         let story = events.story(&violation);
         assert_eq!(story.lines.len(), LINES_MAX);
@@ -338,12 +321,11 @@ mod tests {
     #[test]
     fn events_of_the_offending_replica_are_shown_with_its_fault() {
         let mut events = two_shards();
-        let (shard, replica) = (ShardId(1), ReplicaId(77));
         for (at, text) in [(99, "kill: node1"), (101, "kill: node2")] {
             events.fault(secs(at), secs(0), text.into());
         }
-        events.fact(1, secs(100), &TraceEvent::ReplicaDestroyed { shard, replica });
-        (110..200).for_each(|at| events.fact(1, secs(at), &leads(1, at)));
+        events.fact(1, secs(100), &destroyed(1, 77));
+        (110..200).for_each(|at| events.fact(1, secs(at), &won(1, 1, at)));
         let violation = Violation::new(Invariant::Ranges, secs(200), "replica-77 of shard-1 is back".into());
         let story = events.story(&violation);
         for there in ["fault kill: node1", "node1: replica 77 of shard 1 is destroyed"] {
