@@ -35,7 +35,7 @@ pub fn judge(demand: &Demand, answers: &BTreeMap<usize, Shards>) -> Result<(), S
         return Err(format!("{} nodes have only {}", answers.len(), stores(&live, live.keys())));
     }
     answers.iter().take(demand.views).try_for_each(|(node, answer)| {
-        judge_answer(demand, &live, answer).map_err(|why| format!("according to node{node}: {why}"))
+        check_answer(demand, &live, answer).map_err(|why| format!("according to node{node}: {why}"))
     })
 }
 
@@ -50,18 +50,18 @@ fn stores<'a>(live: &Live, stores: impl IntoIterator<Item = &'a u64>) -> String 
     }))
 }
 
-fn judge_answer(demand: &Demand, live: &Live, answer: &Shards) -> Result<(), String> {
+fn check_answer(demand: &Demand, live: &Live, answer: &Shards) -> Result<(), String> {
     let shards = answer.all();
-    judge_cover(shards)?;
+    check_cover(shards)?;
     shards.iter().try_for_each(|shard| {
-        judge_shard(demand, live, shard).map_err(|why| format!("{}: {why}", ShardId(shard.shard_id)))
+        check_shard(demand, live, shard).map_err(|why| format!("{}: {why}", ShardId(shard.shard_id)))
     })
 }
 
 /// Checks that the ranges cover each key exactly once: one range is the first, and each boundary ends as many ranges as
 /// it begins. Comparing neighbours would not work, because responses render keys as text, which does not preserve the
 /// order of boundaries in the range reserved for the etcd API.
-fn judge_cover(shards: &[Shard]) -> Result<(), String> {
+fn check_cover(shards: &[Shard]) -> Result<(), String> {
     let mut ranges: Vec<_> = shards.iter().map(|shard| (&shard.range.start, &shard.range.end)).collect();
     ranges.sort();
     let (starts, mut ends): (Vec<_>, Vec<_>) = ranges.iter().copied().unzip();
@@ -73,7 +73,7 @@ fn judge_cover(shards: &[Shard]) -> Result<(), String> {
     Err(format!("the shards do not cover all keys once, their ranges are {}", show::list(described)))
 }
 
-fn judge_shard(demand: &Demand, live: &Live, shard: &Shard) -> Result<(), String> {
+fn check_shard(demand: &Demand, live: &Live, shard: &Shard) -> Result<(), String> {
     let on = |replicas: &[&Replica]| stores(live, replicas.iter().map(|replica| &replica.store_id));
     let (learners, voters): (Vec<_>, Vec<_>) = shard.replicas.iter().partition(|replica| replica.learner);
     let leaders: Vec<_> = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leader).collect();

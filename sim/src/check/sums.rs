@@ -13,7 +13,7 @@ use matrixkv::{
     wire::decode,
 };
 
-use super::{Invariant, matching::Kept, prophet_rows::Members};
+use super::{Invariant, matching::StoredLogs, prophet_rows::Members};
 use crate::{env::SimDisk, show};
 
 /// The database file that holds a simulated node's replicas.
@@ -48,7 +48,7 @@ struct Rows {
 /// The contents of the disks that have been read so far, for comparison with each other.
 #[derive(Default)]
 struct Disks {
-    logs: Kept,
+    logs: StoredLogs,
     replicas: Vec<Rows>,
     members: Members,
 }
@@ -66,7 +66,7 @@ pub fn recount_all(disks: impl IntoIterator<Item = (usize, SimDisk)>) -> Vec<(In
 
 /// Describes the inconsistencies in a `view` of a store's file.
 pub fn inspect_store(node: usize, view: &View) -> Result<Vec<(Invariant, String)>, EngineError> {
-    Kept::default().read(node, view)?;
+    StoredLogs::default().read(node, view)?;
     judge(node, view, &mut Vec::new())
 }
 
@@ -105,14 +105,14 @@ fn judge(node: usize, view: &View, replicas: &mut Vec<Rows>) -> Result<Vec<(Inva
     }
     let mut faults = inspect(view)?.inconsistencies;
     if faults.is_empty() {
-        faults.extend(judge_rescue(view, &machines)?);
+        faults.extend(check_rescue(view, &machines)?);
     }
     Ok(faults.into_iter().map(|why| (Invariant::Ranges, why)).collect())
 }
 
 /// Checks that `matrixkv inspect` rescues every value of these replicas, and reports all other rows as doubtful.
 /// Replicas with range deletions may omit values, because their rows do not show which values a deletion covers.
-fn judge_rescue(view: &View, machines: &[KvMachine]) -> Result<Option<String>, EngineError> {
+fn check_rescue(view: &View, machines: &[KvMachine]) -> Result<Option<String>, EngineError> {
     let mut left = BTreeMap::new();
     for range in machines.iter().map(|machine| &machine.shard().range) {
         for row in view.scan(Table::Data, &range.start, &range.end)? {
@@ -171,15 +171,15 @@ impl Rows {
         let shard = self.machine.shard().id;
         let is_peer =
             |other: &&Rows| other.machine.shard().id == shard && other.machine.stats() == self.machine.stats();
-        let sound = all.iter().filter(is_peer).find(|other| other.miscount().is_none())?;
-        let keys = self.by_key.keys().chain(sound.by_key.keys());
-        let key = keys.filter(|key| self.by_key.get(*key) != sound.by_key.get(*key)).min()?;
-        let how = match (self.by_key.contains_key(key), sound.by_key.contains_key(key)) {
+        let healthy = all.iter().filter(is_peer).find(|other| other.miscount().is_none())?;
+        let keys = self.by_key.keys().chain(healthy.by_key.keys());
+        let key = keys.filter(|key| self.by_key.get(*key) != healthy.by_key.get(*key)).min()?;
+        let how = match (self.by_key.contains_key(key), healthy.by_key.contains_key(key)) {
             (false, _) => "lacks the row of",
             (_, false) => "has a row that is not on",
             _ => "has another row than",
         };
-        let (key, odd, other) = (show::bytes(key), self.name(), sound.name());
+        let (key, odd, other) = (show::bytes(key), self.name(), healthy.name());
         Some(format!("{shard}, key {key}: {odd} is the odd replica: it {how} {other}"))
     }
 

@@ -18,7 +18,7 @@ pub(super) fn judge<'a>(all: &'a [Transaction], clocks: &FastClocks) -> Option<W
     let mut done = all.iter().filter(|transaction| transaction.outcome == Outcome::Done);
     done.find_map(|reader| {
         let others = || all.iter().filter(|other| !std::ptr::eq(*other, reader));
-        let why = judge_accounts(reader, others()).and_then(|()| judge_twins(reader, others(), clocks)).err()?;
+        let why = check_accounts(reader, others()).and_then(|()| check_twins(reader, others(), clocks)).err()?;
         Some((why, vec![reader]))
     })
 }
@@ -32,7 +32,7 @@ fn added(steps: &[Step], account: Key) -> i64 {
     steps.iter().map(amount).sum()
 }
 
-fn judge_accounts<'a>(
+fn check_accounts<'a>(
     reader: &Transaction,
     others: impl Iterator<Item = &'a Transaction> + Clone,
 ) -> Result<(), String> {
@@ -74,7 +74,7 @@ fn twin_write(transaction: &Transaction, clocks: &FastClocks, until: Duration) -
     })
 }
 
-fn judge_twins<'a>(
+fn check_twins<'a>(
     reader: &Transaction,
     others: impl Iterator<Item = &'a Transaction>,
     clocks: &FastClocks,

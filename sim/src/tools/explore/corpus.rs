@@ -7,7 +7,7 @@ use matrixkv::types::Rng;
 
 use super::{
     mix::{any, pick},
-    schedule::{Family, Features, Played},
+    schedule::{FeatureKind, Features, Played},
 };
 use crate::check::Feature;
 
@@ -39,8 +39,8 @@ struct Entry {
 
 #[derive(Default)]
 pub(super) struct Corpus {
-    entries: BTreeMap<(Family, Feature), Entry>,
-    families: BTreeMap<Family, Vec<Feature>>,
+    entries: BTreeMap<(FeatureKind, Feature), Entry>,
+    by_kind: BTreeMap<FeatureKind, Vec<Feature>>,
 }
 
 impl Corpus {
@@ -53,10 +53,10 @@ impl Corpus {
     pub fn learn(&mut self, played: Played, features: Features) {
         let own = played.repeated + 1..=COMMANDS_MAX;
         let played = Arc::new(played);
-        for ((family, feature), commands) in features.into_iter().filter(|(_, commands)| own.contains(commands)) {
-            let entry = self.entries.entry((family, feature)).or_default();
+        for ((kind, feature), commands) in features.into_iter().filter(|(_, commands)| own.contains(commands)) {
+            let entry = self.entries.entry((kind, feature)).or_default();
             match entry.beginnings.len() {
-                0 => self.families.entry(family).or_default().push(feature),
+                0 => self.by_kind.entry(kind).or_default().push(feature),
                 BEGINNINGS_MAX => drop(entry.beginnings.remove(0)),
                 _ => {}
             }
@@ -65,11 +65,11 @@ impl Corpus {
         }
     }
 
-    /// Chooses how the next schedule starts. Each family of features is equally likely, however many features it has.
+    /// Chooses how the next schedule starts. Each kind of feature is equally likely, however many features it has.
     pub fn choose(&mut self, rng: &mut Rng) -> Start {
-        let families: Vec<_> = self.families.keys().copied().collect();
-        let Some(family) = any(rng, &families).filter(|_| !rng.chance(FRESH)) else { return Start::Fresh };
-        let candidates = (0..CANDIDATES).map(|_| (family, pick(rng, &self.families[&family])));
+        let kinds: Vec<_> = self.by_kind.keys().copied().collect();
+        let Some(kind) = any(rng, &kinds).filter(|_| !rng.chance(FRESH)) else { return Start::Fresh };
+        let candidates = (0..CANDIDATES).map(|_| (kind, pick(rng, &self.by_kind[&kind])));
         let rarest = candidates.min_by_key(|feature| self.entries[feature].uses).expect("there are candidates");
         let entry = self.entries.get_mut(&rarest).expect("each listed feature has an entry");
         entry.uses += 1;

@@ -143,7 +143,7 @@ const MOVES: &[(Move, u64, f64)] = &[
 
 /// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum RequestKind {
     Get,
     Read,
     Fetch,
@@ -162,26 +162,26 @@ pub(super) enum Ask {
     Program,
 }
 
-const READS: &[(Ask, u64, f64)] = &[
-    (Ask::Get, 2, 0.7),
-    (Ask::Read, 2, 1.0),
-    (Ask::Fetch, 1, 0.4),
-    (Ask::Local, 2, 0.4),
-    (Ask::Scan, 1, 0.4),
-    (Ask::Export, 2, 0.25),
-    (Ask::List, 1, 0.15),
-    (Ask::Look, 1, 0.15),
+const READS: &[(RequestKind, u64, f64)] = &[
+    (RequestKind::Get, 2, 0.7),
+    (RequestKind::Read, 2, 1.0),
+    (RequestKind::Fetch, 1, 0.4),
+    (RequestKind::Local, 2, 0.4),
+    (RequestKind::Scan, 1, 0.4),
+    (RequestKind::Export, 2, 0.25),
+    (RequestKind::List, 1, 0.15),
+    (RequestKind::Look, 1, 0.15),
 ];
 
-const WRITES: &[(Ask, u64, f64)] = &[
-    (Ask::Set, 3, 1.0),
-    (Ask::Delete, 1, 0.5),
-    (Ask::Conditional, 3, 0.4),
-    (Ask::Once, 4, 0.35),
-    (Ask::Expiring, 3, 0.3),
-    (Ask::Edit, 3, 0.25),
-    (Ask::Clear, 3, 0.25),
-    (Ask::Program, 2, 0.15),
+const WRITES: &[(RequestKind, u64, f64)] = &[
+    (RequestKind::Set, 3, 1.0),
+    (RequestKind::Delete, 1, 0.5),
+    (RequestKind::Conditional, 3, 0.4),
+    (RequestKind::Once, 4, 0.35),
+    (RequestKind::Expiring, 3, 0.3),
+    (RequestKind::Edit, 3, 0.25),
+    (RequestKind::Clear, 3, 0.25),
+    (RequestKind::Program, 2, 0.15),
 ];
 
 /// Choices with their weights.
@@ -220,8 +220,8 @@ pub(super) fn rare_kinds() -> Vec<Kind> {
 #[derive(Clone)]
 pub(super) struct Mix {
     pub moves: Weights<Move>,
-    pub reads: Weights<Ask>,
-    pub writes: Weights<Ask>,
+    pub reads: Weights<RequestKind>,
+    pub writes: Weights<RequestKind>,
     /// The chance that a request reads.
     pub read_chance: f64,
     /// The chance that a move concerns the same store as the one before.

@@ -36,7 +36,7 @@ pub(super) struct Played {
 
 /// The kinds of coverage features. Some kinds have far more features than others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Family {
+pub(super) enum FeatureKind {
     /// A probe.
     Probe,
     /// Two probes in the same command or in consecutive commands.
@@ -48,7 +48,7 @@ pub(super) enum Family {
 }
 
 /// The coverage features of a schedule, each with the number of commands that it took to reach it.
-pub(super) type Features = BTreeMap<(Family, Feature), usize>;
+pub(super) type Features = BTreeMap<(FeatureKind, Feature), usize>;
 
 pub(super) struct Outcome {
     /// The schedule. If there is a violation, its commands include the healing.
@@ -117,7 +117,7 @@ impl Schedule {
                 let kinds = [late, *next].map(|kind| kind.map_or(0, |kind| kind as u8));
                 let owes_answer = to.is_some_and(|to| self.cluster.owes_answer(to));
                 let feature = xxh3_64_with_seed(&kinds, owes_answer.into());
-                self.features.entry((Family::Meeting, feature)).or_insert(self.lines.len());
+                self.features.entry((FeatureKind::Meeting, feature)).or_insert(self.lines.len());
             }
         }
     }
@@ -131,10 +131,10 @@ impl Schedule {
         self.probes.extend(reached.keys());
         let hashes: Vec<_> = reached.keys().map(|probe| xxh3_64_with_seed(probe.as_bytes(), 0)).collect();
         for (probe, hash) in reached.keys().zip(&hashes) {
-            self.features.entry((Family::Probe, *hash)).or_insert(self.lines.len());
+            self.features.entry((FeatureKind::Probe, *hash)).or_insert(self.lines.len());
             for other in self.last_probes.iter().chain(&hashes) {
                 let pair = xxh3_64_with_seed(probe.as_bytes(), *other);
-                self.features.entry((Family::Probes, pair)).or_insert(self.lines.len());
+                self.features.entry((FeatureKind::Probes, pair)).or_insert(self.lines.len());
             }
         }
         self.last_probes = hashes;
@@ -157,7 +157,7 @@ impl Schedule {
             verdict
                 .reached
                 .into_iter()
-                .map(|(facts, at)| ((Family::Facts, facts), ends.partition_point(|end| *end < at) + 1)),
+                .map(|(facts, at)| ((FeatureKind::Facts, facts), ends.partition_point(|end| *end < at) + 1)),
         );
         // Drop features that were reached during healing, because no schedule can continue from there.
         features.retain(|_, commands| *commands <= length);

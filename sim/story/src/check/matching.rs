@@ -16,9 +16,9 @@ type Log = BTreeMap<u64, (u64, u64)>;
 
 /// The logs of all groups, by the node that keeps them.
 #[derive(Default)]
-pub struct Kept(BTreeMap<ShardId, BTreeMap<usize, Log>>);
+pub struct StoredLogs(BTreeMap<ShardId, BTreeMap<usize, Log>>);
 
-impl Kept {
+impl StoredLogs {
     /// Adds the logs that `node` keeps in one of its files.
     pub fn read(&mut self, node: usize, view: &View) -> Result<(), EngineError> {
         for row in view.scan(Table::Log, &[], &[])? {
@@ -45,7 +45,7 @@ impl Kept {
         for (shard, logs) in &self.0 {
             let logs: Vec<_> = logs.iter().collect();
             for (n, (a, left)) in logs.iter().enumerate() {
-                let differ = |(b, right): &(&usize, &Log)| Some((**b, parting(left, right)?));
+                let differ = |(b, right): &(&usize, &Log)| Some((**b, divergence(left, right)?));
                 let parted = logs[n + 1..].iter().filter_map(differ);
                 found.extend(parted.map(|(b, index)| {
                     format!("{shard}: the logs of node{a} and node{b} have the same term at a later index, and differ at index {index}")
@@ -57,7 +57,7 @@ impl Kept {
 }
 
 /// Returns the highest index at which two logs differ although they have the same term there or at a later index.
-fn parting(left: &Log, right: &Log) -> Option<u64> {
+fn divergence(left: &Log, right: &Log) -> Option<u64> {
     let mut agreed = false;
     left.iter().rev().find_map(|(index, own)| {
         let other = right.get(index)?;
@@ -77,9 +77,9 @@ mod tests {
     #[test]
     fn logs_that_agree_once_agree_before() {
         let log_a = log(&[(5, 1), (5, 2), (6, 3), (6, 4)]);
-        assert_eq!(parting(&log_a, &log_a), None);
-        assert_eq!(parting(&log_a, &log(&[(5, 1), (5, 2), (7, 9)])), None, "a tail that was never committed");
-        assert_eq!(parting(&log_a, &log(&[(5, 1), (5, 2), (6, 9)])), Some(8), "one term, two entries");
-        assert_eq!(parting(&log_a, &log(&[(5, 1), (4, 2), (6, 3)])), Some(7), "agreed later");
+        assert_eq!(divergence(&log_a, &log_a), None);
+        assert_eq!(divergence(&log_a, &log(&[(5, 1), (5, 2), (7, 9)])), None, "a tail that was never committed");
+        assert_eq!(divergence(&log_a, &log(&[(5, 1), (5, 2), (6, 9)])), Some(8), "one term, two entries");
+        assert_eq!(divergence(&log_a, &log(&[(5, 1), (4, 2), (6, 3)])), Some(7), "agreed later");
     }
 }

@@ -92,12 +92,12 @@ impl Observer {
         }
         let (before, past) = (std::mem::replace(&mut *lock(&self.0.last_seen), at), model.intents.past);
         if at > before {
-            checks.judging(past, |check| self.report(past, before, check.time_passes()));
+            checks.valid_in(past, |check| self.report(past, before, check.time_passes()));
         }
         self.triggers().fact(node, fact, &model);
-        checks.judging(past, |check| self.report(past, at, check.fact(Seen { node, at, fact, model: &model })));
+        checks.valid_in(past, |check| self.report(past, at, check.fact(Seen { node, at, fact, model: &model })));
         model.fact(node, at, fact);
-        checks.judging(past, |check| self.report(past, at, check.after_fact(Seen { node, at, fact, model: &model })));
+        checks.valid_in(past, |check| self.report(past, at, check.after_fact(Seen { node, at, fact, model: &model })));
     }
 
     /// Checks and records a trace event that reports which rows `node` read or dropped.
@@ -105,9 +105,9 @@ impl Observer {
         let mut checks = self.checks();
         let mut model = self.model_mut();
         let past = model.intents.past;
-        checks.judging(past, |check| self.report(past, at, check.claim(node, claim, &model)));
+        checks.valid_in(past, |check| self.report(past, at, check.claim(node, claim, &model)));
         if let ReadTraceEvent::OrphanedRangeDropped(range) = claim {
-            model.copies.drop_remnants(node, range);
+            model.copies.drop_orphans(node, range);
         }
     }
 

@@ -122,15 +122,15 @@ impl Requests {
         let mut wrong = Vec::new();
         // If the cluster was restored from snapshots, the client history starts earlier than the model. Skip that part.
         for read in self.reads.iter().filter(|read| *read.during.start() >= cluster.skew_ended) {
-            if let Err(why) = model.judge_read(read) {
+            if let Err(why) = model.check_read(read) {
                 let (what, asked) = (&read.what, show::time(*read.during.start()));
                 wrong.push(Violation::new(read.invariant, *read.during.end(), format!("{what} from {asked} on {why}")));
             }
         }
         let writes = self.writes.iter().filter(|write| write.ended >= cluster.skew_ended);
-        wrong.extend(writes.filter_map(|write| model.judge_write(write)));
+        wrong.extend(writes.filter_map(|write| model.check_write(write)));
         for (key, asked) in &self.deletions {
-            wrong.extend(model.judge_deletions(key, asked.iter().flatten().collect(), self.deleted_until));
+            wrong.extend(model.check_deletions(key, asked.iter().flatten().collect(), self.deleted_until));
         }
         wrong.sort_by_key(|violation| violation.at);
         wrong
@@ -151,7 +151,7 @@ impl Model<'_> {
         Some(self.ordered.entry(key.clone()).or_insert_with(|| rows.changes_of(key)))
     }
 
-    fn judge_read(&mut self, read: &Read) -> Result<(), String> {
+    fn check_read(&mut self, read: &Read) -> Result<(), String> {
         let mut moments = vec![read.during.clone()];
         let missing = self.cluster.rows.changed_keys(&read.range).filter(|key| !read.rows.contains_key(*key));
         for key in read.rows.keys().chain(missing) {
@@ -173,7 +173,7 @@ impl Model<'_> {
     }
 
     /// Checks that each range deletion applied to `key` up to `until` matches a different one of the `open` requests.
-    fn judge_deletions(
+    fn check_deletions(
         &mut self,
         key: &Bytes,
         mut open: Vec<&RangeInclusive<Duration>>,
@@ -187,7 +187,7 @@ impl Model<'_> {
         Some(Violation::new(Invariant::Linearizable, at, why))
     }
 
-    fn judge_write(&mut self, Write { key, hash, outcome, ended }: &Write) -> Option<Violation> {
+    fn check_write(&mut self, Write { key, hash, outcome, ended }: &Write) -> Option<Violation> {
         let changes = self.of_key(key)?.iter().filter(|applied| applied.content.hash == Some(*hash));
         let times: Vec<_> = changes.map(|applied| applied.at).collect();
         let (invariant, what) = match (outcome, times.len()) {

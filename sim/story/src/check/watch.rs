@@ -99,13 +99,13 @@ impl Watched {
         let faults = known.filter_map(|(key, mut places)| {
             places.extend(&of_all);
             places.sort_unstable();
-            self.judge_key(key, &places, &rows.changes_of(key), histories, due).err()
+            self.check_key(key, &places, &rows.changes_of(key), histories, due).err()
         });
         faults.min_by_key(|wrong| matches!(wrong, Wrong::Behind(_))).map_or(Ok(()), Err)
     }
 
     /// Checks the events at the indexes `places`, which are all the events that may affect `key`.
-    fn judge_key(
+    fn check_key(
         &self,
         key: &Bytes,
         places: &[usize],
@@ -232,7 +232,7 @@ mod tests {
         let heard = heard.iter().map(|heard| (at(9), heard.clone())).collect();
         let (asked, began) = (at(3) / 2, at(5) / 2);
         let watched = Watched { range: KeyRange::all(), lists, asked, began, heard, unknown: KeyRange::all() };
-        watched.judge_key(&"k".into(), &places, &changes, &histories, at(10))
+        watched.check_key(&"k".into(), &places, &changes, &histories, at(10))
     }
 
     fn events(changes: &[Change]) -> Vec<Heard> {

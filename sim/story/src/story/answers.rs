@@ -203,7 +203,7 @@ pub(super) fn history<'a>(requests: impl Iterator<Item = &'a Request>) -> (Vec<E
             history.add(call, key, f, argument, None);
         }
         history.delete_range(call);
-        history.judge_version(call, &calls);
+        history.check_version(call, &calls);
     }
     // Sort invocations first: a response in the same nanosecond as a request came in that request's turn, or later.
     history.events.sort_by_key(|event| (event.time, event.event_type != EventType::Invoke));
@@ -281,7 +281,7 @@ impl History {
     }
 
     /// Checks that versions never decrease, and that each write creates a new one.
-    fn judge_version(&mut self, call: &Call, calls: &[Call]) {
+    fn check_version(&mut self, call: &Call, calls: &[Call]) {
         let Some(own) = call.version() else { return };
         let is_before = |other: &&Call| other.answer.is_some_and(|(at, _)| at < call.request.at);
         let before = calls.iter().filter(is_before).filter(|other| other.key() == call.key());
@@ -314,7 +314,7 @@ impl History {
         match (&call.request.op, reply) {
             (_, OpResult::Found(..)) => {
                 self.add_read(call, key, call.value().map(|value| text(value)));
-                self.judge_ttl(call, calls);
+                self.check_ttl(call, calls);
             }
             (Op::Scan { range, order: Order::Descending, .. }, OpResult::Rows { rows, next }) => {
                 let rows = Vec::from_iter(rows.iter().rev().cloned());
@@ -418,7 +418,7 @@ impl History {
     }
 
     /// Checks that the remaining TTL in a response is consistent with some write of that value.
-    fn judge_ttl(&mut self, call: &Call, calls: &[Call]) {
+    fn check_ttl(&mut self, call: &Call, calls: &[Call]) {
         let Some((
             at,
             OpResult::Found(

@@ -16,7 +16,7 @@ use crate::{
         Invariant, Observer, Violation,
         coverage::Coverage,
         linear::{self, Judgement},
-        matching::Kept,
+        matching::StoredLogs,
     },
     show,
 };
@@ -30,16 +30,16 @@ pub(super) struct Checks {
 
 thread_local! {
     /// The read trace events of the store that is being called.
-    static CLAIMS: RefCell<Vec<ReadTraceEvent>> = const { RefCell::new(Vec::new()) };
+    static READ_EVENTS: RefCell<Vec<ReadTraceEvent>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Cluster {
     /// Calls store `id`, and checks the read trace events that it reports during the call.
     pub(super) fn call<T>(&mut self, id: u64, call: impl FnOnce(&mut Node) -> T) -> T {
-        read_trace::set_trace_listener(|claim| CLAIMS.with_borrow_mut(|claims| claims.push(claim)));
-        CLAIMS.take();
+        read_trace::set_trace_listener(|claim| READ_EVENTS.with_borrow_mut(|claims| claims.push(claim)));
+        READ_EVENTS.take();
         let result = call(self.node(id));
-        for claim in CLAIMS.take() {
+        for claim in READ_EVENTS.take() {
             self.checks.iter().for_each(|checks| checks.observer.claim(id as usize, self.now(), &claim));
         }
         result
@@ -93,7 +93,7 @@ impl Cluster {
 
     /// Checks that the logs match, that no two replicas of a store overlap, and that every row has an owner.
     fn inspect_disks(&self) {
-        let mut logs = Kept::default();
+        let mut logs = StoredLogs::default();
         for (id, node) in &self.nodes {
             let view = node.disk.view();
             match logs.read(*id as usize, &view).and_then(|()| inspect(&view)) {
@@ -113,7 +113,8 @@ impl Cluster {
     pub fn verdict(self) -> Verdict {
         let mut verdict = Verdict::default();
         if let Some(Checks { observer, coverage }) = &self.checks {
-            let (history, contradiction) = answers::history(self.requests.all.iter().chain(&self.requests.cuts.scans));
+            let (history, contradiction) =
+                answers::history(self.requests.all.iter().chain(&self.requests.snapshots.scans));
             match linear::check(&history) {
                 Judgement::Linearizable => {}
                 Judgement::Violated(finding) => {
@@ -122,7 +123,7 @@ impl Cluster {
                 Judgement::Undecided(_) => verdict.is_undecided = true,
             }
             contradiction.into_iter().for_each(|why| self.violation(Invariant::Linearizable, why));
-            self.judge_watches(Duration::ZERO);
+            self.check_watches(Duration::ZERO);
             self.inspect_disks();
             verdict.violations = observer.finish().0;
             verdict.reached = coverage.borrow_mut().take();

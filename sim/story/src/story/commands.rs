@@ -109,7 +109,7 @@ impl Cluster {
             "recover" => self.recover(words.number(1), words.word(2)),
             "recover-all" => self.recover_all(words.number(1)),
             "recover-empty" => self.recover_empty(words.number(1)),
-            "recover-remnants" => self.recover_remnants(words.number(1)),
+            "recover-remnants" => self.recover_orphaned_ranges(words.number(1)),
             "served" => self.serve_keys(words.number(1), ranges::range(words, 2)),
             "seek" => self.seek(words.number(1)),
             "progress" => self.show_progress(words.number(1), words.number(2), words.word(3)),
@@ -178,7 +178,7 @@ impl Cluster {
             "slack" => self.node(words.number(1)).store.set_reusable_bytes(words.number(2)),
             "flush" => self.node(words.number(1)).store.set_bytes_needed_for_flush(words.number(2)),
             "rot" => self.rot(words.number(1), words.word(2)),
-            "fate" => self.tell_fate(words.number(1), words.word(2), words.word(3)),
+            "fate" => self.set_repair_state(words.number(1), words.word(2), words.word(3)),
             "damage" => self.damage(words.number(1), words.word(2)),
             _ => return false,
         }

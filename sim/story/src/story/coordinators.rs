@@ -52,7 +52,7 @@ impl Coordinator {
     }
 
     /// Handles the response to the first request, and queues the requests that follow from it.
-    fn take_answer(&mut self, answer: &TxnReply) {
+    fn take_response(&mut self, answer: &TxnReply) {
         self.tickets.clear();
         match (self.requests.pop_front().expect("it has sent this request"), answer) {
             (TxnOp::Lock(take), TxnReply::ObservedKeys(seen)) => self.note_lock(&take.keys[0].0, &seen[0]),
@@ -104,10 +104,10 @@ impl Coordinator {
 pub(super) struct Coordinators(BTreeMap<(Bytes, Role), Coordinator>);
 
 impl Coordinators {
-    pub fn take_answer(&mut self, ticket: u64, reply: &DataReply) {
+    pub fn take_response(&mut self, ticket: u64, reply: &DataReply) {
         let DataReply::Done(OpResult::Txn(answer)) = reply else { return };
         if let Some(sender) = self.0.values_mut().find(|sender| sender.tickets.contains(&ticket)) {
-            sender.take_answer(answer);
+            sender.take_response(answer);
         }
     }
 
@@ -170,7 +170,7 @@ impl Cluster {
         let Some(store) = store.or_else(|| self.leaders(op.key()).pop()) else { return };
         let ticket = self.requests.next_ticket();
         self.requests.coordinators.0.entry(name.clone()).and_modify(|sender| sender.tickets.push(ticket));
-        self.ask(store, op);
+        self.send_request(store, op);
     }
 
     /// Returns the names of the transactions whose coordinators have more requests to send.

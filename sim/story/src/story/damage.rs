@@ -35,7 +35,7 @@ impl Cluster {
                 batch.put(Table::Group, group_key(SHARD), encode(&row).into());
             }
             "value" => {
-                node.is_damaged = true;
+                node.is_corrupt = true;
                 batch.put(Table::Data, b"z".to_vec(), rubbish);
             }
             "install" => batch.put(Table::Install, group_key(SHARD), rubbish),
@@ -56,12 +56,12 @@ impl Cluster {
 
     pub(super) fn rot(&mut self, id: u64, key: &str) {
         let node = self.node(id);
-        node.is_damaged = true;
+        node.is_corrupt = true;
         node.disk.rot(key.as_bytes());
     }
 
     /// Tells store `id` the repair state that its node has determined for its only corrupt value.
-    pub(super) fn tell_fate(&mut self, id: u64, key: &str, fate: &str) {
+    pub(super) fn set_repair_state(&mut self, id: u64, key: &str, fate: &str) {
         let repair_state = match fate {
             "superseded" => RepairState::Superseded,
             "lost" => RepairState::Lost,

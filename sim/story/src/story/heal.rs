@@ -96,7 +96,7 @@ impl Cluster {
 
     /// Continues the exports, transactions, merges and watches, and describes any work that is unfinished.
     fn unfinished(&mut self, observer: &Observer) -> Option<String> {
-        self.exporters().into_iter().for_each(|id| self.ask_next_page(id));
+        self.exporters().into_iter().for_each(|id| self.request_next_page(id));
         let own = self.go_on_with_transactions().or(self.go_on_with_merges()).or(self.go_on_with_watches());
         let open = (1..).zip(&self.requests.all).find(|(_, request)| request.is_open);
         let open = open.map(|(ticket, request)| format!("store {} has not answered request {ticket}", request.store));
@@ -111,7 +111,7 @@ impl Cluster {
         let read = |detail| Op::Read(Read { key: key.clone(), requested_fields: detail });
         let fetch = read(ReadDetail::VersionAndTtl);
         let found = self.serve(&fetch);
-        self.stores().into_iter().for_each(|id| self.ask(id, read(ReadDetail::Version)));
+        self.stores().into_iter().for_each(|id| self.send_request(id, read(ReadDetail::Version)));
         self.deliver(WAVES_MAX, &[]);
         let Some(OpResult::Found(Some(FoundValue { remaining_ttl_millis: Some(millis), .. }), _)) = found else {
             return;
@@ -144,7 +144,7 @@ impl Cluster {
             let Some(leader) = cluster.leaders(op.key()).pop() else {
                 return Some(format!("the shard of key {key} has no leader"));
             };
-            cluster.ask(leader, op.clone());
+            cluster.send_request(leader, op.clone());
             cluster.deliver(WAVES_MAX, &[]);
             match cluster.requests.all.last().and_then(|request| request.answer.clone()) {
                 Some((_, DataReply::Refused(why))) => Some(format!("store {leader} refuses key {key}: {why}")),

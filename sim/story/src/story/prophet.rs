@@ -123,7 +123,7 @@ impl Cluster {
     }
 
     /// Orders store `id` to recover each of its orphaned ranges as a separate shard.
-    pub(super) fn recover_remnants(&mut self, id: u64) {
+    pub(super) fn recover_orphaned_ranges(&mut self, id: u64) {
         for LeaderlessReplica { replica, shard, .. } in stored_orphaned_ranges(&self.nodes[&id].disk.view()).unwrap() {
             let mut into = recovered(shard.clone(), id, self.prophet.new_id());
             into.id = ShardId(self.prophet.new_id());
@@ -241,7 +241,7 @@ impl Cluster {
                 heartbeats.into_iter().for_each(|heartbeat| self.prophet.learn(heartbeat.route.shard));
             }
             Send::CheckMembership(asks) => {
-                let removals = asks.into_iter().filter_map(|ask| self.prophet.removal(ask));
+                let removals = asks.into_iter().filter_map(|query| self.prophet.removal(query));
                 removals.for_each(|removal| self.network.send(PROPHET, id, Input::RemovedByProphet(removal)));
             }
             _ => {}

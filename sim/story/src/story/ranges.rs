@@ -77,7 +77,7 @@ impl Cluster {
             }
             _ => return false,
         };
-        self.ask(words.number(1), op.into());
+        self.send_request(words.number(1), op.into());
         true
     }
 
@@ -107,7 +107,7 @@ impl Cluster {
         offer.tickets.push(ticket);
         offer.is_carried = true;
         let op = RangeOp::AbsorbRightNeighbour { via, right: offer.right.clone(), confirm_only: offer.confirm_only };
-        self.ask(store, op.into());
+        self.send_request(store, op.into());
     }
 
     /// Returns the stores with a frozen shard that `carry` would send.
@@ -126,7 +126,7 @@ impl Cluster {
     }
 
     /// Passes the response to an offer back to the store that made it.
-    pub(super) fn answer_offer(&mut self, from: u64, ticket: u64, reply: &DataReply) {
+    pub(super) fn forward_offer_response(&mut self, from: u64, ticket: u64, reply: &DataReply) {
         let Some(offer) = self.requests.offers.iter_mut().find(|offer| offer.tickets.contains(&ticket)) else { return };
         let response = match reply {
             DataReply::Done(OpResult::Range(RangeReply::ContinueAt(further))) if offer.is_carried => {

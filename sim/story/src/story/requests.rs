@@ -15,9 +15,9 @@ use super::{
     answers::{self, Request},
     commands::Words,
     coordinators::Coordinators,
-    cuts::Cuts,
     ranges::Offer,
     settings::SELDOM,
+    snapshots::ConsistentSnapshots,
     turns::WAVES_MAX,
     txn::{self, bytes},
     watches::Watches,
@@ -52,7 +52,7 @@ pub(super) struct Requests {
     /// The number of polls so far.
     pub polls: u64,
     pub coordinators: Coordinators,
-    pub cuts: Cuts,
+    pub snapshots: ConsistentSnapshots,
     pub watches: Watches,
 }
 
@@ -87,9 +87,9 @@ impl Cluster {
         match words.word(0) {
             "learn" => self.requests.router = words.optional(1).map_or(Router::Asked, Router::Store),
             "remember" => self.requests.router = Router::Remembered(self.store(words.number(1)).status().routes),
-            "page" => self.ask_next_page(words.number(1)),
-            "txn" => self.ask(words.number(1), txn::op(words, &self.requests.all)),
-            "moment" => self.step_cut(words),
+            "page" => self.request_next_page(words.number(1)),
+            "txn" => self.send_request(words.number(1), txn::op(words, &self.requests.all)),
+            "moment" => self.step_snapshot(words),
             "follow" => self.follow(words),
             "local" => {
                 let mut input = self.new_request(words.number(1), Op::get(words.bytes(2)));
@@ -106,11 +106,11 @@ impl Cluster {
             }
             "compact" => {
                 for i in 0..words.number(2) {
-                    self.ask(words.number(1), set(words.get(3).unwrap_or("x"), &i.to_string()));
+                    self.send_request(words.number(1), set(words.get(3).unwrap_or("x"), &i.to_string()));
                     self.deliver(WAVES_MAX, &[]);
                 }
             }
-            _ => return self.op(words).map(|op| self.ask(words.number(1), op)).is_some(),
+            _ => return self.op(words).map(|op| self.send_request(words.number(1), op)).is_some(),
         }
         true
     }
@@ -177,10 +177,10 @@ impl Cluster {
     }
 
     /// Requests the next page of the oldest export of store `id`, if there is one.
-    pub(super) fn ask_next_page(&mut self, id: u64) {
+    pub(super) fn request_next_page(&mut self, id: u64) {
         if let Some(place) = self.requests.next_pages.iter().position(|(_, view)| view.store.0 == id) {
             let (from, view) = self.requests.next_pages.remove(place);
-            self.ask(id, export(from, Some(view)));
+            self.send_request(id, export(from, Some(view)));
         }
     }
 
@@ -194,7 +194,7 @@ impl Cluster {
         self.requests.next_pages.iter().map(|(_, view)| view.store.0).collect()
     }
 
-    pub(super) fn ask(&mut self, id: u64, op: Op) {
+    pub(super) fn send_request(&mut self, id: u64, op: Op) {
         let request = self.new_request(id, op);
         self.input(id, request);
     }
@@ -231,7 +231,7 @@ impl Cluster {
         leaders.into_iter().map(|(id, _)| id).collect()
     }
 
-    pub(super) fn take_answer(&mut self, Ticket(ticket): Ticket, reply: DataReply) {
+    pub(super) fn take_response(&mut self, Ticket(ticket): Ticket, reply: DataReply) {
         match &reply {
             DataReply::Done(OpResult::Exported(page)) => self.requests.next_pages.extend(page.next_page_cursor.clone()),
             DataReply::Refused(Refusal { cause: RefusalCause::Panicked, text: why, .. }) => {
@@ -239,10 +239,10 @@ impl Cluster {
             }
             _ => {}
         }
-        self.answer_offer(self.requests.all[ticket as usize - 1].store, ticket, &reply);
+        self.forward_offer_response(self.requests.all[ticket as usize - 1].store, ticket, &reply);
         let now = self.now();
-        self.requests.coordinators.take_answer(ticket, &reply);
-        self.requests.watches.take_answer(ticket, &reply, now);
+        self.requests.coordinators.take_response(ticket, &reply);
+        self.requests.watches.take_response(ticket, &reply, now);
         let request = &mut self.requests.all[ticket as usize - 1];
         request.is_open = false;
         if request.answer.replace((self.now, reply)).is_some() {

@@ -37,7 +37,7 @@ pub(super) struct Node {
     /// Whether `run` skips this store's ticks.
     pub is_paused: bool,
     /// Whether its rows were corrupted, so that they do not match its stats.
-    pub is_damaged: bool,
+    pub is_corrupt: bool,
 }
 
 impl Cluster {
@@ -74,7 +74,7 @@ impl Cluster {
                 pace: Pace::Quick,
                 free_bytes: DISK_BYTES,
                 is_paused: false,
-                is_damaged: false,
+                is_corrupt: false,
             },
         );
     }
@@ -195,7 +195,7 @@ impl Cluster {
             node.disk.commit(batch);
         }
         let released = node.store.advance();
-        if has_changes && !is_garbled && !node.is_damaged {
+        if has_changes && !is_garbled && !node.is_corrupt {
             self.recount(id);
             self.check_orphaned_rows(id, &before, &ready.trace_events);
         }
@@ -223,7 +223,7 @@ impl Cluster {
     fn dispatch(&mut self, id: u64, mut send: Send) {
         if let Send::ConsistentSnapshotResponse { ticket, reply } = &mut send {
             // The output shows the snapshot's id instead of the ticket.
-            ticket.0 = self.requests.cuts.take_reply(*ticket, reply, self.now).0;
+            ticket.0 = self.requests.snapshots.take_reply(*ticket, reply, self.now).0;
         }
         if !self.is_hushed || !matches!(send, Send::Raft { .. } | Send::LeadershipConfirmations { .. }) {
             self.write_lines(|| words::of_send(id, &send));
@@ -242,7 +242,7 @@ impl Cluster {
             Send::LeadershipConfirmations { to, confirmations } => {
                 (to, Input::LeadershipConfirmations { store: StoreId(id), confirmations })
             }
-            Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),
+            Send::Reply { ticket, reply } => return self.take_response(ticket, reply),
             Send::OverdueLocks(overdue) => return self.requests.coordinators.take_overdue(*overdue),
             Send::WatchPollResponse { ticket, polled: Ok(polled) } => {
                 let now = self.now();

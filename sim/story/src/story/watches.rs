@@ -78,7 +78,7 @@ impl Watches {
         }
     }
 
-    pub fn take_answer(&mut self, ticket: u64, reply: &DataReply, now: Duration) {
+    pub fn take_response(&mut self, ticket: u64, reply: &DataReply, now: Duration) {
         let DataReply::Done(OpResult::Range(RangeReply::ListedRows { revision, .. })) = reply else { return };
         let is_meant = |watch: &&mut Watch| watch.revision.is_none() && watch.tickets.contains(&ticket);
         let Some(watch) = self.0.values_mut().find(is_meant) else { return };
@@ -100,7 +100,7 @@ impl Cluster {
         let watch = self.requests.watches.0.entry(key).or_insert_with_key(|key| Watch::new(key));
         let Some(revision) = watch.revision else {
             watch.tickets.push(next_ticket);
-            return self.ask(store, RangeOp::ListForWatch { range, rows_max: 0, bytes_max: u32::MAX }.into());
+            return self.send_request(store, RangeOp::ListForWatch { range, rows_max: 0, bytes_max: u32::MAX }.into());
         };
         watch.tickets.push(self.requests.polls + 1);
         self.poll(store, RevisionSpan { range, revision }, wait, allows_followers);
@@ -115,7 +115,7 @@ impl Cluster {
 
     /// Reports each wrong event as a violation. Returns the keys whose watches lack a change from before `due`, each
     /// with a description.
-    pub(super) fn judge_watches(&self, due: Duration) -> Vec<(Bytes, String)> {
+    pub(super) fn check_watches(&self, due: Duration) -> Vec<(Bytes, String)> {
         let Some(checks) = &self.checks else { return Vec::new() };
         let mut behind = Vec::new();
         for (key, watch) in &self.requests.watches.0 {
@@ -130,7 +130,7 @@ impl Cluster {
 
     /// Polls the leader for each watch that is behind, and describes one of them, if any.
     pub(super) fn go_on_with_watches(&mut self) -> Option<String> {
-        let behind = self.judge_watches(self.now());
+        let behind = self.check_watches(self.now());
         for (key, _) in &behind {
             if let Some(leader) = self.leaders(key).pop() {
                 self.poll_key(leader, key.clone(), Duration::ZERO, false);

@@ -3,7 +3,7 @@
 use matrixkv::types::PeerRole;
 
 use super::{Player, command};
-use crate::explore::mix::{Ask, any, pick};
+use crate::explore::mix::{RequestKind, any, pick};
 
 /// The kinds of edits. The last two derive the new value from the old one.
 const EDITS: [&str; 5] = ["put", "keep", "remove", "append", "add"];
@@ -50,10 +50,10 @@ impl Player {
         }
         let from = pick(&mut self.rng, &["a", key]);
         match self.mix.reads.choose(&mut self.rng) {
-            Ask::Get => command!(self, "get {store} {key}"),
-            Ask::Fetch => command!(self, "fetch {store} {key}"),
-            Ask::Local => command!(self, "local {store} {key}"),
-            Ask::Scan => {
+            RequestKind::Get => command!(self, "get {store} {key}"),
+            RequestKind::Fetch => command!(self, "fetch {store} {key}"),
+            RequestKind::Local => command!(self, "local {store} {key}"),
+            RequestKind::Scan => {
                 let end = pick(&mut self.rng, &["", "", " to t", " to z"]);
                 match pick(&mut self.rng, &[1, 2, 9]) {
                     2 if end.is_empty() => command!(self, "reverse {store} {from} 2 through {key}"),
@@ -61,9 +61,9 @@ impl Player {
                     rows => command!(self, "scan {store} {from} {rows}{end}"),
                 }
             }
-            Ask::Export => command!(self, "export {store} {from}"),
-            Ask::List => command!(self, "list {store} {from} * {}", pick(&mut self.rng, &[1, 2, 9])),
-            Ask::Look => command!(self, "txn {store} look {}", self.some_keys().join(" ")),
+            RequestKind::Export => command!(self, "export {store} {from}"),
+            RequestKind::List => command!(self, "list {store} {from} * {}", pick(&mut self.rng, &[1, 2, 9])),
+            RequestKind::Look => command!(self, "txn {store} look {}", self.some_keys().join(" ")),
             _ => command!(self, "read {store} {key}"),
         }
     }
@@ -74,15 +74,15 @@ impl Player {
         let condition = pick(&mut self.rng, &["seen", "seen", "absent", "present"]);
         let millis = pick(&mut self.rng, &[50, 300, 1000, 5000, 100_000]);
         match self.mix.writes.choose(&mut self.rng) {
-            Ask::Delete => command!(self, "delete {store} {key}"),
-            Ask::Conditional if self.rng.chance(0.25) => command!(self, "remove {store} {key} if {condition}"),
-            Ask::Conditional => command!(self, "write {store} {key} {value} if {condition}"),
-            Ask::Once => {
+            RequestKind::Delete => command!(self, "delete {store} {key}"),
+            RequestKind::Conditional if self.rng.chance(0.25) => command!(self, "remove {store} {key} if {condition}"),
+            RequestKind::Conditional => command!(self, "write {store} {key} {value} if {condition}"),
+            RequestKind::Once => {
                 let copy = self.write_with_id(key, value, millis);
                 command!(self, "once {store} {copy}");
             }
-            Ask::Expiring => command!(self, "edit {store} {key} put {value} for {millis}"),
-            Ask::Edit => {
+            RequestKind::Expiring => command!(self, "edit {store} {key} put {value} for {millis}"),
+            RequestKind::Edit => {
                 let edits = self.schedule.lines().iter().filter(|line| line.starts_with("edit ")).count();
                 let edits = if edits < GROWING_EDITS_MAX { &EDITS[..] } else { &EDITS[..3] };
                 let edit = pick(&mut self.rng, edits);
@@ -90,11 +90,11 @@ impl Player {
                 let rest = [String::new(), format!(" if {condition}"), format!(" for {millis}"), " for ever".into()];
                 command!(self, "edit {store} {key} {edit}{operand}{}", pick(&mut self.rng, &rest));
             }
-            Ask::Clear => {
+            RequestKind::Clear => {
                 let (first, end) = (pick(&mut self.rng, &["a", key]), pick(&mut self.rng, &["*", "u"]));
                 command!(self, "clear {store} {first} {end}");
             }
-            Ask::Program => command!(self, "txn {store} run {}", self.changes()),
+            RequestKind::Program => command!(self, "txn {store} run {}", self.changes()),
             _ => command!(self, "set {store} {key} {value}"),
         }
     }
@@ -108,7 +108,7 @@ impl Player {
         match self.rng.below(6) {
             0 => format!("{key} remove as id{value}"),
             1 => format!("{key} {value} as id{value} if absent"),
-            2 if self.mix.writes.has(Ask::Expiring) => format!("{key} {value} as id{value} for {millis}"),
+            2 if self.mix.writes.has(RequestKind::Expiring) => format!("{key} {value} as id{value} for {millis}"),
             _ => format!("{key} {value} as id{value}"),
         }
     }

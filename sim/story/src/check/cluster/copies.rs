@@ -18,7 +18,8 @@ pub struct Copies {
     replicas: BTreeMap<(usize, ShardId), (ReplicaId, KeyRange)>,
     /// The replicas that have installed a snapshot, and are about to report its descriptor.
     installed: BTreeSet<(usize, ShardId)>,
-    remnants: BTreeMap<usize, Vec<KeyRange>>,
+    /// By node, the orphaned ranges that it keeps.
+    orphans: BTreeMap<usize, Vec<KeyRange>>,
     /// When the replicas of any shard last changed.
     pub moved_at: Duration,
     /// When a shard was last merged into a shard on other stores.
@@ -54,8 +55,8 @@ impl Copies {
         found.map(|((node, shard), (replica, _))| (*node, *shard, *replica))
     }
 
-    pub(crate) fn remnants_on(&self, node: usize) -> &[KeyRange] {
-        self.remnants.get(&node).map_or(&[], Vec::as_slice)
+    pub(crate) fn orphans_on(&self, node: usize) -> &[KeyRange] {
+        self.orphans.get(&node).map_or(&[], Vec::as_slice)
     }
 
     /// Records a trace event. `shards` must not include `fact` yet.
@@ -94,7 +95,7 @@ impl Copies {
                 self.hold(node, *replica, left);
             }
             TraceEvent::SnapshotInstalled { shard, .. } => _ = self.installed.insert((node, *shard)),
-            TraceEvent::OrphanedRangeKept { range } => self.remnants.entry(node).or_default().push(range.clone()),
+            TraceEvent::OrphanedRangeKept { range } => self.orphans.entry(node).or_default().push(range.clone()),
             TraceEvent::ReplicaDestroyed { shard, .. } if self.given_up(node, fact).is_some() => {
                 self.replicas.remove(&(node, *shard));
             }
@@ -109,13 +110,13 @@ impl Copies {
         self.replicas.insert((node, shard.id), (replica, shard.range.clone()));
     }
 
-    pub(crate) fn drop_remnants(&mut self, node: usize, served: &KeyRange) {
-        let kept = self.remnants_on(node).iter().flat_map(|remnant| remnant.subtract(vec![served.clone()])).collect();
-        self.remnants.insert(node, kept);
+    pub(crate) fn drop_orphans(&mut self, node: usize, served: &KeyRange) {
+        let kept = self.orphans_on(node).iter().flat_map(|orphan| orphan.subtract(vec![served.clone()])).collect();
+        self.orphans.insert(node, kept);
     }
 
     pub(super) fn lost_folder(&mut self, node: usize) {
         self.replicas.retain(|(home, _), _| *home != node);
-        self.remnants.remove(&node);
+        self.orphans.remove(&node);
     }
 }

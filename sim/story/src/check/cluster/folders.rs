@@ -7,7 +7,7 @@ use matrixkv::types::{Incarnation, StoreId, TraceEvent};
 
 /// The last [`TraceEvent::FencingStatePersisted`] of each node.
 #[derive(Clone, Default)]
-pub struct Folders(BTreeMap<usize, Saved>);
+pub struct FencingStates(BTreeMap<usize, Saved>);
 
 #[derive(Clone)]
 struct Saved {
@@ -16,7 +16,7 @@ struct Saved {
     gone: Vec<StoreId>,
 }
 
-impl Folders {
+impl FencingStates {
     /// Records a trace event of `node`.
     pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         if let TraceEvent::FencingStatePersisted { own, admitted, gone } = fact {

@@ -19,10 +19,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::{KeyRange, ReplicaId, Shard, ShardId, TraceEvent};
 
-pub(super) use self::rows::{Left, Place, Recovery, Rows};
+pub(super) use self::rows::{Place, Recovery, RowState, Rows};
 use self::{
-    clocks::Clocks, copies::Copies, folders::Folders, histories::Histories, progress::Progress, removals::Removals,
-    rivals::Rivals,
+    clocks::Clocks, copies::Copies, folders::FencingStates, histories::Histories, progress::Progress,
+    removals::Removals, rivals::Rivals,
 };
 pub use self::{
     intents::{Intents, Past},
@@ -51,7 +51,7 @@ pub struct ClusterModel {
     /// The replica of Prophet's group that each node has opened last.
     pub member_replicas: BTreeMap<usize, ReplicaId>,
     /// The fencing state that the nodes have persisted about each other's data directories.
-    pub folders: Folders,
+    pub folders: FencingStates,
     /// What faults and administrators do on purpose.
     pub intents: Intents,
     /// The time from which a cluster that began with [`Past::Skewed`] has one history; zero for any other cluster.

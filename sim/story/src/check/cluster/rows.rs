@@ -41,7 +41,7 @@ impl Place {
 
 /// The row after a change. Changes that may have been lost in a quorum loss are included.
 #[derive(Clone)]
-pub(crate) struct Left {
+pub(crate) struct RowState {
     shard: ShardId,
     pub losses: u64,
     pub version: Option<u64>,
@@ -66,7 +66,7 @@ pub(crate) struct Recovery {
 /// The changes of each key.
 #[derive(Clone, Default)]
 pub struct Rows {
-    chains: BTreeMap<Bytes, BTreeMap<Place, Left>>,
+    chains: BTreeMap<Bytes, BTreeMap<Place, RowState>>,
     deletions: BTreeMap<(Place, ShardId), (KeyRange, Applied)>,
     /// The key ranges of the shards that were frozen for a merge, by final epoch version and shard.
     frozen: BTreeMap<(u64, ShardId), KeyRange>,
@@ -79,12 +79,12 @@ pub struct Rows {
 
 impl Rows {
     /// Returns the keys in `range` that have ever changed, with their changes.
-    pub(crate) fn within(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &BTreeMap<Place, Left>)> {
+    pub(crate) fn within(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &BTreeMap<Place, RowState>)> {
         let from = self.chains.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         from.take_while(|(key, _)| range.contains(key))
     }
 
-    fn last(&self) -> impl Iterator<Item = (&Bytes, &Place, &Left)> {
+    fn last(&self) -> impl Iterator<Item = (&Bytes, &Place, &RowState)> {
         self.chains.iter().filter_map(|(key, chain)| chain.last_key_value().map(|(place, left)| (key, place, left)))
     }
 
@@ -95,7 +95,7 @@ impl Rows {
 
     /// Describes a key that is still locked after its last change, if there is such a key.
     pub fn locked(&self) -> Option<String> {
-        let (key, place, Left { shard, .. }) = self.last().find(|(.., last)| last.is_locked)?;
+        let (key, place, RowState { shard, .. }) = self.last().find(|(.., last)| last.is_locked)?;
         Some(format!("key {} is still held, since index {} of {shard}", show::bytes(key), place.index))
     }
 
@@ -199,7 +199,7 @@ impl Rows {
         if let Some(reported) = Applied::of_row(row, at) {
             change.get_or_insert(reported).add_node(node);
         }
-        let left = Left {
+        let state = RowState {
             shard,
             losses: row.epoch.quorum_loss_count(),
             version: row.after.version,
@@ -208,7 +208,7 @@ impl Rows {
             ttl_left: row.after.expiry.map(|expiry| expiry.saturating_sub(row.shard_time_millis)),
             change,
         };
-        chain.insert(place, left);
+        chain.insert(place, state);
         self.last_written = Some(row.key.clone());
     }
 }

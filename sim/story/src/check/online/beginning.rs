@@ -12,7 +12,7 @@ use super::{Check, Found, Invariant, Past, Seen};
 
 /// The state of the cluster's bootstrap, according to the trace events so far.
 #[derive(Clone, Default)]
-pub struct Beginning {
+pub struct Bootstrap {
     /// The most voters that each shard has had.
     voters: BTreeMap<ShardId, usize>,
     has_written: bool,
@@ -20,8 +20,8 @@ pub struct Beginning {
     founded_with: Option<ClusterVersion>,
 }
 
-impl Check for Beginning {
-    fn bears(&self) -> Past {
+impl Check for Bootstrap {
+    fn required_past(&self) -> Past {
         Past::Known
     }
 
@@ -59,7 +59,7 @@ impl Check for Beginning {
     }
 }
 
-impl Beginning {
+impl Bootstrap {
     fn described(&mut self, shard: &Shard) {
         let most = self.voters.entry(shard.id).or_default();
         *most = shard.voters().count().max(*most);

@@ -15,12 +15,12 @@ const OF_MERGES: &[&str] = &["merges", "frozen replicas", "grown replicas"];
 
 /// The pending work of all nodes.
 #[derive(Clone, Default)]
-pub struct Unfinished {
+pub struct PendingWork {
     /// The last report, by node and component.
     last: BTreeMap<(usize, NodeComponent), Option<Counts>>,
 }
 
-impl Check for Unfinished {
+impl Check for PendingWork {
     /// Records a component's pending work. One empty report proves that it has no leak, so later reports are ignored.
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let TraceEvent::PendingWorkCounts { component, counts } = fact else { return None };
@@ -34,7 +34,7 @@ impl Check for Unfinished {
     }
 }
 
-impl Unfinished {
+impl PendingWork {
     /// Starts the check: from now on, each component of `nodes` must report once that it has no pending work.
     pub fn ask(&mut self, nodes: &[usize]) {
         let parts = nodes.iter().flat_map(|node| [NodeComponent::Store, NodeComponent::Rpcs].map(|part| (*node, part)));
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn a_count_that_stays_is_a_leak() {
-        let mut unfinished = Rig::<Unfinished>::default();
+        let mut unfinished = Rig::<PendingWork>::default();
         let mut describe = |component, counts: &[(&'static str, u64)]| {
             unfinished.fact(2, &TraceEvent::PendingWorkCounts { component, counts: counts.to_vec() });
             unfinished.check.leak()

@@ -138,20 +138,20 @@ impl Chain {
             Some(earlier) if has_moved => self.ids.values_mut().for_each(|at| *at = time.saturating_sub(earlier - *at)),
             Some(_) => {}
         }
-        if let Some(what) = judge_lock(change).filter(|_| was_locked) {
+        if let Some(what) = check_lock(change).filter(|_| was_locked) {
             return Some((Invariant::Transactions, what));
         }
         let broken = [
-            judge_time(change, time_before.filter(|_| !has_moved)),
-            judge_merge(change, time_before, was_locked),
-            self.judge_deleted(place, change, rows),
-            self.judge_id(change),
-            self.judge_version(change),
+            check_time(change, time_before.filter(|_| !has_moved)),
+            check_merge(change, time_before, was_locked),
+            self.check_deleted(place, change, rows),
+            self.check_id(change),
+            self.check_version(change),
         ];
         broken.into_iter().flatten().next().map(|what| (Invariant::Keys, what))
     }
 
-    fn judge_deleted(&mut self, place: Place, change: &RowChange, rows: &Rows) -> Option<String> {
+    fn check_deleted(&mut self, place: Place, change: &RowChange, rows: &Rows) -> Option<String> {
         let RowChange { key, epoch, cause, before, after, .. } = change;
         let written = self.written;
         if before.version != after.version {
@@ -170,7 +170,7 @@ impl Chain {
         }
     }
 
-    fn judge_version(&mut self, RowChange { cause, before, after, .. }: &RowChange) -> Option<String> {
+    fn check_version(&mut self, RowChange { cause, before, after, .. }: &RowChange) -> Option<String> {
         if *cause == RowChangeCause::Lock && (before.version, before.expiry) != (after.version, after.expiry) {
             return Some(format!("leaves {} without a write", describe(*after)));
         }
@@ -188,7 +188,7 @@ impl Chain {
         }
     }
 
-    fn judge_id(&mut self, RowChange { cause, shard_time_millis: time, .. }: &RowChange) -> Option<String> {
+    fn check_id(&mut self, RowChange { cause, shard_time_millis: time, .. }: &RowChange) -> Option<String> {
         let (RowChangeCause::Write { id: Some(id), .. } | RowChangeCause::Transaction { id: Some(id) }) = cause else {
             return None;
         };
@@ -205,7 +205,7 @@ pub(super) fn is_primary_lock(key: &[u8]) -> bool {
 }
 
 /// Checks that the content of a locked key changes only when its transaction releases the lock.
-fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> Option<String> {
+fn check_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> Option<String> {
     let is_changed = (before.version, before.expiry) != (after.version, after.expiry);
     let is_settled = matches!(cause, RowChangeCause::Transaction { .. }) && !is_locked;
     (is_changed && !is_settled && *cause != RowChangeCause::Merge)
@@ -214,7 +214,7 @@ fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> 
 
 /// Checks that a merge keeps a value and its lock, and leaves no more TTL than remained at the key's last change. A TTL
 /// that became shorter is left for the clients to detect.
-fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -> Option<String> {
+fn check_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -> Option<String> {
     let RowChange { cause, shard_time_millis: time, before, after, is_locked, .. } = change;
     let earlier = time_before.filter(|_| *cause == RowChangeCause::Merge)?;
     let had = before.expiry.map(|expiry| expiry.saturating_sub(earlier));
@@ -225,7 +225,7 @@ fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -
     (!is_kept).then(|| format!("makes {after} at {time} ms by a merge, of {before} at {earlier} ms or later"))
 }
 
-fn judge_time(
+fn check_time(
     RowChange { cause, shard_time_millis: time, before, after, .. }: &RowChange,
     time_before: Option<u64>,
 ) -> Option<String> {

@@ -16,7 +16,7 @@ pub struct Members {
 }
 
 impl Check for Members {
-    fn bears(&self) -> Past {
+    fn required_past(&self) -> Past {
         Past::Unknown
     }
 

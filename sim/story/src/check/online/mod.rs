@@ -36,7 +36,7 @@ pub(super) trait Check {
     }
 
     /// Returns the least that the model must know of the cluster's history for this check to be valid.
-    fn bears(&self) -> Past {
+    fn required_past(&self) -> Past {
         Past::Diverged
     }
 
@@ -77,9 +77,9 @@ macro_rules! checks {
             }
 
             /// Visits the checks that are valid for this `past`.
-            pub fn judging(&mut self, past: Past, mut visit: impl FnMut(&mut dyn Check)) {
+            pub fn valid_in(&mut self, past: Past, mut visit: impl FnMut(&mut dyn Check)) {
                 self.each(|check| {
-                    if past <= check.bears() {
+                    if past <= check.required_past() {
                         visit(check);
                     }
                 });
@@ -101,10 +101,10 @@ checks! {
     users::Users,
     pauses::Pauses,
     boundaries::Boundaries,
-    idle::Unfinished,
+    idle::PendingWork,
     views::Views,
     removals::Removals,
-    beginning::Beginning,
+    beginning::Bootstrap,
     decisions::Decisions,
 }
 

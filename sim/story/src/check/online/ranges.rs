@@ -40,7 +40,7 @@ pub struct Ranges {
 }
 
 impl Check for Ranges {
-    fn bears(&self) -> Past {
+    fn required_past(&self) -> Past {
         Past::Unknown
     }
 
@@ -53,16 +53,16 @@ impl Check for Ranges {
                 found.or_else(|| counts_others(*replica, shard, voters.as_deref()?))
             }
             TraceEvent::Split { replica, left, right, .. } => {
-                self.described(shards, node, *replica, left).or_else(|| self.judge_descriptor(shards, right))
+                self.described(shards, node, *replica, left).or_else(|| self.check_descriptor(shards, right))
             }
             TraceEvent::ShardFrozen { replica, shard } => self.described(shards, node, *replica, shard),
             TraceEvent::RowChanged { shard, change, .. } => {
                 let ended = shards.ended(*shard).filter(|ended| ended.epoch.version < change.epoch.version);
                 ended.map(|ended| format!("a shard that was merged changes keys again: {}", show::shard(ended)))
             }
-            TraceEvent::ShardMerging { right, .. } => self.judge_descriptor(shards, right),
+            TraceEvent::ShardMerging { right, .. } => self.check_descriptor(shards, right),
             TraceEvent::Merged { replica, left, right, .. } => {
-                self.judge_descriptor(shards, right).or_else(|| self.described(shards, node, *replica, left))
+                self.check_descriptor(shards, right).or_else(|| self.described(shards, node, *replica, left))
             }
             TraceEvent::ReplicaDestroyed { shard, replica } => self.destroy(model, (node, *shard, *replica)),
             _ => None,
@@ -80,7 +80,7 @@ impl Check for Ranges {
         ) {
             return None;
         }
-        self.judge_ranges(&model.shards).map(|message| (Invariant::Ranges, message))
+        self.check_ranges(&model.shards).map(|message| (Invariant::Ranges, message))
     }
 
     /// Reports a gap only if it remains at the end of the instant. A restarted node reports its replicas one by one,
@@ -137,10 +137,10 @@ impl Ranges {
         if let Some(before) = shards.epoch_of((node, id, replica)).filter(|before| epoch.is_older_than(*before)) {
             return Some(format!("{id}: {replica} on node{node} goes back from epoch {before:?} to {epoch:?}"));
         }
-        self.judge_descriptor(shards, shard)
+        self.check_descriptor(shards, shard)
     }
 
-    fn judge_descriptor(&mut self, shards: &Shards, shard: &Shard) -> Option<String> {
+    fn check_descriptor(&mut self, shards: &Shards, shard: &Shard) -> Option<String> {
         if let Some(first) = shards.reported(shard.id, shard.epoch).filter(|first| *first != shard) {
             return Some(format!("two descriptors of one epoch: {}; and {}", show::shard(first), show::shard(shard)));
         }
@@ -149,11 +149,11 @@ impl Ranges {
         }
         let members = shards.newest(shard.id).into_iter().flat_map(|before| &before.peers).map(|peer| peer.replica);
         self.removed.extend(members.filter(|replica| shard.peer(*replica).is_none()));
-        self.judge_placement(shard)
+        self.check_placement(shard)
     }
 
     /// Checks that each replica has a store of its own, was never removed, and has an id that is not used elsewhere.
-    fn judge_placement(&mut self, shard: &Shard) -> Option<String> {
+    fn check_placement(&mut self, shard: &Shard) -> Option<String> {
         let stores: BTreeSet<_> = shard.peers.iter().map(|peer| peer.store).collect();
         if stores.len() < shard.peers.len() {
             return Some(format!("two replicas on one store: {}", show::shard(shard)));
@@ -172,7 +172,7 @@ impl Ranges {
         })
     }
 
-    fn judge_ranges(&mut self, shards: &Shards) -> Option<String> {
+    fn check_ranges(&mut self, shards: &Shards) -> Option<String> {
         if self.judged == shards.range_changes() {
             return None;
         }

@@ -17,21 +17,21 @@ use crate::show;
 pub struct Removals;
 
 impl Check for Removals {
-    fn bears(&self) -> Past {
+    fn required_past(&self) -> Past {
         Past::Unknown
     }
 
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let (shard, ranges) = model.copies.given_up(node, fact)?;
         let own = model.shards.newest(shard).or(model.shards.ended(shard)).map(|own| own.range.clone());
-        let kept = Vec::from_iter(model.copies.remnants_on(node).iter().cloned().chain(own));
+        let kept = Vec::from_iter(model.copies.orphans_on(node).iter().cloned().chain(own));
         let left = ranges.iter().flat_map(|range| range.subtract(kept.clone()));
         judge(model, node, Some(shard), left)
     }
 
     fn claim(&mut self, node: usize, claim: &ReadTraceEvent, model: &ClusterModel) -> Found {
         let ReadTraceEvent::OrphanedRangeDropped(served) = claim else { return None };
-        judge(model, node, None, model.copies.remnants_on(node).iter().filter_map(|kept| kept.intersection(served)))
+        judge(model, node, None, model.copies.orphans_on(node).iter().filter_map(|kept| kept.intersection(served)))
     }
 }
 

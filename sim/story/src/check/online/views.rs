@@ -2,7 +2,7 @@
 //!
 //! - A read finds exactly the values and locks that the changes up to that index produced. This covers local reads,
 //!   scans, exports and consistent snapshots.
-//! - A leader's TTL scan, here called a walk, finds every key that has a TTL or a lock from its first step to its last.
+//! - A leader's TTL scan finds every key that has a TTL or a lock from its first step to its last.
 //!
 //! A key's changes before a quorum loss may be lost, so checking of that key resumes at its next change.
 
@@ -16,20 +16,20 @@ use matrixkv::{
 
 use super::{Check, ClusterModel, Found, Invariant, Past};
 use crate::{
-    check::cluster::{Left, Place},
+    check::cluster::{Place, RowState},
     show,
 };
 
 /// The TTL scans in progress.
 #[derive(Clone, Default)]
 pub struct Views {
-    walks: BTreeMap<(usize, ShardId), Walk>,
+    scans: BTreeMap<(usize, ShardId), TtlScan>,
     /// The keys found by the scan step that is about to be reported.
     found: Vec<Bytes>,
 }
 
 #[derive(Clone)]
-struct Walk {
+struct TtlScan {
     term: u64,
     began: Place,
     /// The start key of the first step. `reached` is the start key of the latest step.
@@ -41,10 +41,10 @@ struct Walk {
 impl Check for Views {
     fn claim(&mut self, node: usize, claim: &ReadTraceEvent, model: &ClusterModel) -> Found {
         let (as_of, wrong) = match claim {
-            ReadTraceEvent::Read(as_of, range, rows) => (as_of, judge_read(model, *as_of, range, rows)?),
+            ReadTraceEvent::Read(as_of, range, rows) => (as_of, check_read(model, *as_of, range, rows)?),
             ReadTraceEvent::TtlScanStep { as_of, term, remaining, is_done } => {
-                let walk = self.step(node, *as_of, *term, remaining, *is_done)?;
-                (as_of, judge_walk(model, &walk, *as_of, &remaining.end)?)
+                let scan = self.step(node, *as_of, *term, remaining, *is_done)?;
+                (as_of, check_ttl_scan(model, &scan, *as_of, &remaining.end)?)
             }
             ReadTraceEvent::TtlOrLockFound(key) => {
                 self.found.push(key.clone());
@@ -53,12 +53,12 @@ impl Check for Views {
             ReadTraceEvent::OrphanedRangeDropped(_) => return None,
         };
         let (ShardHistoryPosition { shard, applied_index: applied, .. }, damage) = (as_of, &model.intents.damage);
-        let is_damaged = damage.destroys_values || damage.replicas.contains(&(node, *shard));
-        (!is_damaged).then(|| (Invariant::Linearizable, format!("{shard}, index {applied}: node{node} {wrong}")))
+        let is_corrupt = damage.destroys_values || damage.replicas.contains(&(node, *shard));
+        (!is_corrupt).then(|| (Invariant::Linearizable, format!("{shard}, index {applied}: node{node} {wrong}")))
     }
 
     fn started(&mut self, node: usize) {
-        self.walks.retain(|(home, _), _| *home != node);
+        self.scans.retain(|(home, _), _| *home != node);
     }
 }
 
@@ -71,26 +71,27 @@ impl Views {
         term: u64,
         rest: &KeyRange,
         is_done: bool,
-    ) -> Option<Walk> {
-        let earlier = self.walks.remove(&(node, as_of.shard));
-        let mut walk = earlier.filter(|walk| walk.term == term && walk.reached <= rest.start).unwrap_or_else(|| Walk {
-            term,
-            began: Place::behind(as_of),
-            start: rest.start.clone(),
-            reached: Vec::new(),
-            found: BTreeSet::new(),
-        });
-        walk.reached.clone_from(&rest.start);
-        walk.found.extend(self.found.drain(..));
+    ) -> Option<TtlScan> {
+        let earlier = self.scans.remove(&(node, as_of.shard));
+        let mut scan =
+            earlier.filter(|scan| scan.term == term && scan.reached <= rest.start).unwrap_or_else(|| TtlScan {
+                term,
+                began: Place::behind(as_of),
+                start: rest.start.clone(),
+                reached: Vec::new(),
+                found: BTreeSet::new(),
+            });
+        scan.reached.clone_from(&rest.start);
+        scan.found.extend(self.found.drain(..));
         if is_done {
-            return Some(walk);
+            return Some(scan);
         }
-        self.walks.insert((node, as_of.shard), walk);
+        self.scans.insert((node, as_of.shard), scan);
         None
     }
 }
 
-fn judge_read(
+fn check_read(
     model: &ClusterModel,
     as_of: ShardHistoryPosition,
     range: &KeyRange,
@@ -125,15 +126,15 @@ fn words(ObservedKeyState { version, is_locked }: ObservedKeyState) -> String {
     if is_locked { value + " with a lock" } else { value }
 }
 
-fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: ShardHistoryPosition, end: &[u8]) -> Option<String> {
+fn check_ttl_scan(model: &ClusterModel, scan: &TtlScan, as_of: ShardHistoryPosition, end: &[u8]) -> Option<String> {
     let is_flagged =
-        |left: &Left| left.losses == as_of.epoch.quorum_loss_count() && (left.is_locked || left.ttl_left.is_some());
-    let range = KeyRange { start: walk.start.clone(), end: end.into() };
+        |left: &RowState| left.losses == as_of.epoch.quorum_loss_count() && (left.is_locked || left.ttl_left.is_some());
+    let range = KeyRange { start: scan.start.clone(), end: end.into() };
     let (missed, _) = model.rows.within(&range).find(|(key, chain)| {
-        let first = chain.range(..=walk.began).next_back();
+        let first = chain.range(..=scan.began).next_back();
         let stays =
             |(first, _): (&Place, _)| chain.range(*first..=Place::behind(as_of)).all(|(_, left)| is_flagged(left));
-        first.is_some_and(stays) && !walk.found.contains(*key)
+        first.is_some_and(stays) && !scan.found.contains(*key)
     })?;
     Some(format!("ends its walk without the TTL or lock of key {}", show::bytes(missed)))
 }

@@ -20,7 +20,7 @@ use super::{Cluster, answers::Request, commands::Words, settings::SELDOM};
 
 /// The consistent snapshots of a story.
 #[derive(Default)]
-pub(super) struct Cuts {
+pub(super) struct ConsistentSnapshots {
     /// The store, snapshot and step of each ticket.
     steps: Vec<(u64, ConsistentSnapshotId, ConsistentSnapshotStep)>,
     /// When a store reported its pause, and when it first got a request to resume after that.
@@ -29,7 +29,7 @@ pub(super) struct Cuts {
     pub scans: Vec<Request>,
 }
 
-impl Cuts {
+impl ConsistentSnapshots {
     /// Records a store's reply, and returns the snapshot that it belongs to.
     pub fn take_reply(
         &mut self,
@@ -37,9 +37,9 @@ impl Cuts {
         reply: &ConsistentSnapshotReply,
         now: u64,
     ) -> ConsistentSnapshotId {
-        let (store, cut, step) = self.steps[ticket as usize].clone();
-        match (step, reply, self.pauses.get(&(store, cut))) {
-            (_, ConsistentSnapshotReply::WritesPaused, _) => drop(self.pauses.insert((store, cut), (now, None))),
+        let (store, snapshot, step) = self.steps[ticket as usize].clone();
+        match (step, reply, self.pauses.get(&(store, snapshot))) {
+            (_, ConsistentSnapshotReply::WritesPaused, _) => drop(self.pauses.insert((store, snapshot), (now, None))),
             (
                 ConsistentSnapshotStep::ReadPage { range, .. },
                 ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::PageWithTimestamp(page, _),
@@ -57,7 +57,7 @@ impl Cuts {
             }
             _ => {}
         }
-        cut
+        snapshot
     }
 }
 
@@ -81,7 +81,7 @@ fn scans(mut start: Vec<u8>, page: &ConsistentSnapshotPage) -> Vec<(Op, OpResult
 
 impl Cluster {
     /// Executes `moment STORE STEP CUT [KEY|scan]`.
-    pub(super) fn step_cut(&mut self, words: &Words) {
+    pub(super) fn step_snapshot(&mut self, words: &Words) {
         let (store, snapshot) = (words.number(1), ConsistentSnapshotId(words.number(3)));
         match words.word(2) {
             "page" => words.allow(5, &[]),
@@ -101,25 +101,27 @@ impl Cluster {
             "end" => ConsistentSnapshotStep::Release,
             other => panic!("no such step of a cut: {other}"),
         };
-        self.send_cut_step(store, snapshot, step);
+        self.send_snapshot_step(store, snapshot, step);
     }
 
-    fn send_cut_step(&mut self, store: u64, cut: ConsistentSnapshotId, step: ConsistentSnapshotStep) {
-        let cuts = &mut self.requests.cuts;
-        if let (ConsistentSnapshotStep::ResumeWrites, Some((_, resumed))) = (&step, cuts.pauses.get_mut(&(store, cut)))
+    fn send_snapshot_step(&mut self, store: u64, snapshot: ConsistentSnapshotId, step: ConsistentSnapshotStep) {
+        let snapshots = &mut self.requests.snapshots;
+        if let (ConsistentSnapshotStep::ResumeWrites, Some((_, resumed))) =
+            (&step, snapshots.pauses.get_mut(&(store, snapshot)))
         {
             resumed.get_or_insert(self.now + 1);
         }
-        let ticket = Ticket(cuts.steps.len() as u64);
-        cuts.steps.push((store, cut, step.clone()));
-        self.input(store, Input::ConsistentSnapshot(ticket, cut, Box::new(step)));
+        let ticket = Ticket(snapshots.steps.len() as u64);
+        snapshots.steps.push((store, snapshot, step.clone()));
+        self.input(store, Input::ConsistentSnapshot(ticket, snapshot, Box::new(step)));
     }
 
     /// Makes every write pause time out. The snapshots' views stay open, and the stores must release them by
     /// themselves.
     pub(super) fn lapse_pauses(&mut self) {
-        let cuts: BTreeSet<_> = self.requests.cuts.steps.iter().map(|(store, cut, _)| (*store, *cut)).collect();
-        cuts.into_iter().for_each(|(store, snapshot)| {
+        let snapshots: BTreeSet<_> =
+            self.requests.snapshots.steps.iter().map(|(store, snapshot, _)| (*store, *snapshot)).collect();
+        snapshots.into_iter().for_each(|(store, snapshot)| {
             self.input(store, Input::WritePauseTimerFired { snapshot, has_expired: true })
         });
     }
