@@ -158,10 +158,18 @@ impl LastingFault {
         ]
     }
 
-    /// Returns whether the fault flips bits or deletes rows. `WrongBlock` does not count.
+    /// Returns whether the fault flips bits or deletes rows.
     pub(crate) fn is_damage(self) -> bool {
-        use LastingFault::{ColdDamage, DamagedFiles, DamagedValues, LastCopy, LostValues};
-        matches!(self, DamagedValues { .. } | DamagedFiles { .. } | LostValues { .. } | LastCopy { .. } | ColdDamage {})
+        use LastingFault::{ColdDamage, DamagedFiles, DamagedValues, LastCopy, LostValues, WrongBlock};
+        matches!(
+            self,
+            DamagedValues { .. }
+                | DamagedFiles { .. }
+                | LostValues { .. }
+                | LastCopy { .. }
+                | ColdDamage {}
+                | WrongBlock {}
+        )
     }
 
     /// Checks that the fault is valid with these knobs.
