@@ -8,10 +8,14 @@ use std::{
 };
 
 use matrixkv::{
-    api::cluster::{Shards, StoreState, Stores},
+    api::{
+        cluster::{Shards, StoreState, Stores},
+        operators::Admin,
+    },
     types::{Rng, ShardId, StoreId},
 };
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, skip};
 use crate::{
@@ -56,6 +60,11 @@ pub(super) fn running_node(world: &impl Cluster, number: u64) -> Option<usize> {
     up.get(number.checked_rem(up.len() as u64)? as usize).copied()
 }
 
+/// Returns the request for an administrator's command.
+pub(super) fn command(command: Admin) -> Call {
+    Call::post("/operators", json!(command))
+}
+
 /// Sends a command, and retries a few times while the response is 503. Returns whether the command succeeded.
 pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: String) -> bool {
     for _ in 0..NOT_NOW_MAX {
@@ -71,7 +80,7 @@ pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: S
 /// Requests a split at `key`. Returns whether it succeeded.
 pub(crate) async fn split(world: &impl Cluster, number: u64, key: &str) -> bool {
     let command = world.record().observer.intend(|intents| intents.boundaries.begin(key, true, world.now()));
-    let is_done = post(world, number, "/split", serde_json::json!({ "key": key }).to_string()).await;
+    let is_done = post(world, number, "/split", json!({ "key": key }).to_string()).await;
     if is_done {
         world.record().observer.intend(|intents| intents.boundaries.done(key, command, world.now()));
     }
@@ -229,7 +238,7 @@ impl FaultType for Drain {
 /// Drains `store` until [`end_drain`] or the healing. Returns whether the command was acknowledged.
 pub(super) async fn begin_drain<C: Breakable>(site: &Site<C>, store: u64) -> bool {
     site.drained.0.lock().expect("no holder panics").insert(site.number, store);
-    post(&site.cluster, store, "/operators", format!("{{\"command\":\"drain\",\"store\":{store}}}")).await
+    post(&site.cluster, store, "/operators", json!(Admin::Drain { store }).to_string()).await
 }
 
 /// Ends the drain. Call it after every [`begin_drain`], because a command may take effect without a response.
@@ -248,7 +257,7 @@ async fn undrain(world: impl Cluster, store: u64) {
 }
 
 async fn undrain_store(world: &impl Cluster, store: u64) {
-    let call = Call::post("/operators", serde_json::json!({ "command": "undrain", "store": store }));
+    let call = command(Admin::Undrain { store });
     for number in 0.. {
         if let Some(node) = running_node(world, number) {
             let called = world.send(&call, world.client_address(node), PATIENCE).await;

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use matrixkv::types::{ReplicaId, Rng, Shard};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::{
     Drawn, FaultType, GLANCE, Injected, Site, SkipReason,
@@ -17,7 +16,7 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    cluster::{Cluster, call::Call, probe, retry, wait_until},
+    cluster::{Cluster, probe, retry, wait_until},
     env::{Image, KillKind},
     knobs::Knobs,
     show, span,
@@ -172,23 +171,9 @@ pub(crate) fn begin_recovery(world: &World, nodes: Vec<usize>, stores: Vec<u64>)
     Procedure::begin(world, async move |procedure| give_up(procedure, &nodes, &stores).await);
 }
 
-/// Sends the requests of `matrixkv ctl recover`. They go to each node in turn, because a node with an empty data
-/// directory refuses them.
 async fn give_up(mut procedure: Procedure, nodes: &[usize], stores: &[u64]) {
-    let names: Vec<_> = nodes.iter().copied().map(Knobs::host).collect();
-    let recover = Call::post("/prophet", json!({ "lost": names, "stores": stores }));
     for store in stores {
-        let give_up = Call::post("/operators", json!({ "command": "give-up", "store": store }));
-        // Prophet's leader may notice only later that it has lost its majority, so both requests are repeated.
-        loop {
-            let node = procedure.next_node().unwrap_or_default();
-            let recovered = recover.to(&procedure.world, node).await;
-            let given_up = give_up.to(&procedure.world, node).await;
-            if given_up.status() == Some(200) {
-                break;
-            }
-            procedure.wait(format!("gets {recovered} for Prophet's recovery, and {given_up} for a lost store")).await;
-        }
+        procedure.recover(nodes, stores, *store, None).await;
         procedure.world.record().count("stores given up", 1);
     }
 }

@@ -5,14 +5,17 @@
 use std::time::Duration;
 
 use madsim::task::spawn;
-use serde_json::Value;
+use matrixkv::api::operators::Admin;
+use serde_json::{Value, json};
 
+use super::admin::{command, running_node};
 use crate::{
     cluster::{
         Cluster,
-        call::{Call, Called},
+        call::{Call, Called, elements},
     },
     env::KillKind,
+    knobs::Knobs,
     world::World,
 };
 
@@ -21,6 +24,9 @@ pub(super) const LASTS: Duration = Duration::from_secs(15);
 
 /// The delay before a step is retried.
 const AGAIN: Duration = Duration::from_millis(300);
+
+/// The request timeout of `matrixkv ctl`.
+const CTL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The procedure in progress. There is at most one at a time.
 pub(super) struct Procedure {
@@ -57,15 +63,19 @@ impl Procedure {
 
     /// Returns the next running node, round-robin.
     pub fn next_node(&mut self) -> Option<usize> {
-        let up = self.world.nodes_up();
         self.requests += 1;
-        self.requests.checked_rem(up.len() as u64).map(|place| up[place as usize])
+        running_node(&self.world, self.requests)
     }
 
     /// Sends `call` to the next node.
     pub async fn send(&mut self, call: &Call) -> Called {
         self.requests += 1;
         call.to_any(&self.world, self.requests).await
+    }
+
+    /// Sends `call` to `node`, and waits as long as `matrixkv ctl` does.
+    pub async fn ask(&self, node: usize, call: &Call) -> Called {
+        call.at(&self.world, self.world.client_address(node), CTL_TIMEOUT).await
     }
 
     /// Resends `call` until `is_final` accepts the response.
@@ -86,15 +96,38 @@ impl Procedure {
         self.insist(&Call::get(path), is_final).await.json()
     }
 
+    /// Repeats the requests of `matrixkv ctl recover --yes` for the `lost` nodes and their `stores`, until Prophet has
+    /// committed that `store` is lost. Its leader can lose the majority at any time, so only a committed decision
+    /// proves that Prophet works.
+    ///
+    /// Without a node `asked`, the recovery is requested from each node in turn, because a node with an empty data
+    /// directory refuses it.
+    pub async fn recover(&mut self, lost: &[usize], stores: &[u64], store: u64, asked: Option<usize>) {
+        let names: Vec<_> = lost.iter().copied().map(Knobs::host).collect();
+        let recover = Call::post("/prophet", json!({ "lost": names, "stores": stores }));
+        loop {
+            let node = self.next_node().unwrap_or_default();
+            let recovered = self.ask(asked.unwrap_or(node), &recover).await;
+            let given_up = command(Admin::GiveUp { store }).to(&self.world, node).await;
+            if given_up.status() == Some(200) {
+                return;
+            }
+            self.wait(format!("gets {recovered} for Prophet's recovery, and {given_up} for a lost store")).await;
+        }
+    }
+
+    /// Waits until Prophet lists all `stores` as removed.
+    pub async fn wait_until_removed(&mut self, stores: &[u64]) {
+        let is_removed = |view: &Value, store: u64| {
+            elements(&view["stores"]).iter().any(|shown| shown["store-id"] == store && shown["state"] == "removed")
+        };
+        self.watch("/stores", |view| stores.iter().all(|store| is_removed(view, *store))).await;
+    }
+
     /// Kills `node` and gives it an empty data directory. The caller ensures that the cluster can spare the old one.
     pub async fn wipe(&self, node: usize) {
         // Loop, because another fault may restart the node while its tasks are being dropped.
         while self.world.kill(node, KillKind::Power).await {}
         self.world.replace_folder(node);
     }
-}
-
-/// Returns the state of `store` in a response to `GET /stores`.
-pub(super) fn state_of(stores: &Value, store: u64) -> Option<&str> {
-    stores["stores"].as_array()?.iter().find(|view| view["store-id"] == store)?["state"].as_str()
 }

@@ -4,16 +4,19 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{Rng, StoreId};
+use matrixkv::{
+    api::operators::Admin,
+    types::{Rng, StoreId},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
     Drawn, FaultType, Injected, Site,
-    admin::store_of,
+    admin::{command, store_of},
     damage::wait_for_all_voters,
     draw_node,
-    procedure::{LASTS, Procedure, state_of},
+    procedure::{LASTS, Procedure},
     skip,
 };
 use crate::{
@@ -138,7 +141,7 @@ impl FaultType for RemoveMember {
         Procedure::begin(world, async move |mut procedure| {
             let member = procedure.member_on(node).await;
             let is_last = procedure.world.model().intents.members.len() == 1;
-            let call = command("remove-member", "member", member);
+            let call = command(Admin::RemoveMember { member });
             if (is_rash || is_last) && procedure.remove_rashly(node, &call).await {
                 procedure.world.intend(|intents| intents.members.remove(&node));
             } else if !is_last {
@@ -191,10 +194,6 @@ impl FaultType for RemoveStore {
     }
 }
 
-fn command(name: &str, field: &str, id: u64) -> Call {
-    Call::post("/operators", json!({ "command": name, field: id }))
-}
-
 impl Procedure {
     /// Waits until all members are voters, and returns the id of the member on `node`.
     async fn member_on(&mut self, node: usize) -> u64 {
@@ -229,7 +228,7 @@ impl Procedure {
 
     async fn remove_member(&mut self, node: usize, member: u64) {
         // An earlier request that got no response may already have removed the member.
-        let call = command("remove-member", "member", member);
+        let call = command(Admin::RemoveMember { member });
         while self.send(&call).await.status() != Some(200) {
             let view = self.watch("/prophet", |_| true).await;
             if elements(&view["members"]).iter().all(|view| view["id"] != member) {
@@ -259,7 +258,7 @@ impl Procedure {
             if is_rash && world.model().intents.members.len() >= 3 {
                 self.empty(store).await;
                 world.dismiss(node);
-                self.remove_rashly(node, &command("remove-store", "store", store)).await;
+                self.remove_rashly(node, &command(Admin::RemoveStore { store })).await;
             }
             self.remove_member(node, member).await;
         }
@@ -276,14 +275,14 @@ impl Procedure {
         self.wait_for_end(node).await;
         self.wipe(node).await;
         world.restart(node);
-        self.watch("/stores", |stores| state_of(stores, store) == Some("removed")).await;
+        self.wait_until_removed(&[store]).await;
     }
 
     async fn empty(&mut self, store: u64) {
         let world = self.world.clone();
         while world.model().shards.iter().any(|shard| shard.peer_on(StoreId(store)).is_some()) {
             // Another fault may have ended the drain.
-            let drained = self.send(&command("drain", "store", store)).await;
+            let drained = self.send(&command(Admin::Drain { store })).await;
             self.wait(format!("gets {drained} for the drain of {}", StoreId(store))).await;
         }
     }
@@ -299,13 +298,13 @@ impl Procedure {
     async fn remove_store(&mut self, store: u64) {
         let world = self.world.clone();
         loop {
-            let called = self.send(&command("remove-store", "store", store)).await;
+            let called = self.send(&command(Admin::RemoveStore { store })).await;
             if let Fate::Done(at) = called.fate(world.now()) {
                 world.intend(|intents| intents.removed_stores.push((store, at)));
                 break;
             }
             // Another fault may have ended the drain.
-            let drained = self.send(&command("drain", "store", store)).await;
+            let drained = self.send(&command(Admin::Drain { store })).await;
             self.wait(format!("gets {drained} for the drain of {}, and {called} for its removal", StoreId(store)))
                 .await;
         }

@@ -5,19 +5,14 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use serde_json::{Value, json};
+use matrixkv::api::{cluster::Stores, operators::Admin, recovery::Recovery};
 
+use super::preview::Preview;
 use crate::{
-    cluster::{
-        Cluster,
-        call::{Call, Called, elements},
-    },
-    fault::procedure::{Procedure, state_of},
+    cluster::call::Call,
+    fault::{admin::command, procedure::Procedure},
     knobs::Knobs,
 };
-
-/// The request timeout of `matrixkv ctl`.
-const CTL_PATIENCE: Duration = Duration::from_secs(8);
 
 /// How long `matrixkv ctl` waits for the preview to become final.
 const FINAL_PATIENCE: Duration = Duration::from_secs(5);
@@ -43,58 +38,45 @@ impl Administrator {
         Administrator { lost: lost.to_vec(), renewed, asked: left[pick % left.len()], left, stores: BTreeSet::new() }
     }
 
-    /// Repeats the command without `--yes` until its output covers every node. Calls `before` ahead of each attempt,
-    /// and returns its last result with the preview. Returns `None` if the node does not have this endpoint.
-    pub async fn preview<T>(&mut self, procedure: &Procedure, before: impl Fn() -> T) -> Option<(T, Value)> {
-        let mut first_at = None;
+    /// Repeats the command without `--yes` until its output covers every node.
+    pub async fn preview(&mut self, procedure: &Procedure) -> Preview {
+        let (world, mut first_at) = (&procedure.world, None);
         loop {
-            let named = self.names().into_iter().chain(self.stores.iter().map(u64::to_string));
+            let named = self.lost.iter().copied().map(Knobs::host).chain(self.stores.iter().map(u64::to_string));
             let query: Vec<_> = named.map(|word| format!("lost={word}")).collect();
-            let (call, noted) = (Call::get(format!("/recovery?{}", query.join("&"))), before());
-            let called = self.ask(procedure, &call).await;
-            let (preview, has_preview) = (called.json(), called.status() != Some(404));
-            let has_heard_all = !has_preview || self.misses_no_machine(&preview);
-            if has_heard_all && self.find_stores(procedure, &preview).await && elements(&preview["silent"]).is_empty() {
-                let now = procedure.world.now();
-                let is_final = elements(&preview["shards"]).iter().all(|shard| shard["final"] == true);
-                if is_final || now >= *first_at.get_or_insert(now) + FINAL_PATIENCE {
-                    return has_preview.then_some((noted, preview));
+            let call = Call::get(format!("/recovery?{}", query.join("&")));
+            let (asked_at, mut shards) = (world.now(), world.model().shards.descriptors());
+            let called = procedure.ask(self.asked, &call).await;
+            if let Ok(response) = serde_json::from_str::<Recovery>(&called.text())
+                && self.left.iter().all(|node| response.left.iter().any(|store| store.name == Knobs::host(*node)))
+                && self.find_stores(procedure, &response).await
+                && response.silent.is_empty()
+            {
+                let is_final = response.shards.iter().all(|shard| shard.is_final);
+                if is_final || world.now() >= *first_at.get_or_insert(world.now()) + FINAL_PATIENCE {
+                    shards.retain(|shard| world.model().shards.iter().any(|after| after == shard));
+                    return Preview { response, asked_at, shards };
                 }
             }
             procedure.wait(format!("gets {called} for {call}")).await;
         }
     }
 
-    /// Returns whether `preview` lists every machine that should be running.
-    fn misses_no_machine(&self, preview: &Value) -> bool {
-        let is_listed = |node: &usize| elements(&preview["left"]).iter().any(|view| view["name"] == Knobs::host(*node));
-        self.left.iter().all(is_listed)
-    }
-
     /// Records as lost each store that is named after a machine with a lost disk and did not respond to the `preview`.
     /// Returns false if the queried node knows no store for one of the lost machines.
-    async fn find_stores(&mut self, procedure: &Procedure, preview: &Value) -> bool {
-        let known = self.ask(procedure, &Call::get("/stores")).await.json();
-        let of = |node: usize| elements(&known["stores"]).iter().filter(move |view| view["name"] == Knobs::host(node));
-        let has_answered = |store: &u64| elements(&preview["left"]).iter().any(|view| view["store-id"] == *store);
-        let stores = self.lost.iter().copied().chain(self.renewed).flat_map(of);
-        self.stores.extend(stores.filter_map(|view| view["store-id"].as_u64()).filter(|store| !has_answered(store)));
-        known["stores"].is_array() && self.lost.iter().all(|node| of(*node).next().is_some())
+    async fn find_stores(&mut self, procedure: &Procedure, preview: &Recovery) -> bool {
+        let called = procedure.ask(self.asked, &Call::get("/stores")).await;
+        let Ok(known) = serde_json::from_str::<Stores>(&called.text()) else { return false };
+        let of = |node: usize| known.stores.iter().filter(move |store| store.name == Knobs::host(node));
+        let stores = self.lost.iter().copied().chain(self.renewed).flat_map(of).map(|store| store.store_id);
+        self.stores.extend(stores.filter(|store| preview.left.iter().all(|left| left.store_id != *store)));
+        self.lost.iter().all(|node| of(*node).next().is_some())
     }
 
-    /// Repeats the command with `--yes` until Prophet has committed that one store is lost. Prophet's leader can lose
-    /// its majority at any time, so only a committed decision proves that Prophet works.
+    /// Repeats the command with `--yes` until Prophet has committed that one store is lost.
     pub async fn reach_prophet(&self, procedure: &mut Procedure) {
         let Some(store) = self.stores.last() else { return };
-        let recover = Call::post("/prophet", json!({ "lost": self.names(), "stores": self.stores }));
-        loop {
-            let recovered = self.ask(procedure, &recover).await;
-            let given_up = procedure.send(&give_up(*store)).await;
-            if given_up.status() == Some(200) {
-                return;
-            }
-            procedure.wait(format!("gets {recovered} for Prophet's recovery, and {given_up} for a lost store")).await;
-        }
+        procedure.recover(&self.lost, &Vec::from_iter(self.stores.clone()), *store, Some(self.asked)).await;
     }
 
     /// Starts the lost machines with empty data directories.
@@ -105,22 +87,9 @@ impl Administrator {
     /// Gives up all lost stores, and waits until they are removed.
     pub async fn give_up_stores(&self, procedure: &mut Procedure) {
         for store in &self.stores {
-            procedure.insist(&give_up(*store), |called| called.status() == Some(200)).await;
+            procedure.insist(&command(Admin::GiveUp { store: *store }), |called| called.status() == Some(200)).await;
             procedure.world.record().count("stores given up", 1);
         }
-        let is_removed = |stores: &_, store: &u64| state_of(stores, *store) == Some("removed");
-        procedure.watch("/stores", |stores| self.stores.iter().all(|store| is_removed(stores, store))).await;
+        procedure.wait_until_removed(&Vec::from_iter(self.stores.clone())).await;
     }
-
-    fn names(&self) -> Vec<String> {
-        self.lost.iter().copied().map(Knobs::host).collect()
-    }
-
-    async fn ask(&self, procedure: &Procedure, call: &Call) -> Called {
-        call.at(&procedure.world, procedure.world.client_address(self.asked), CTL_PATIENCE).await
-    }
-}
-
-fn give_up(store: u64) -> Call {
-    Call::post("/operators", json!({ "command": "give-up", "store": store }))
 }

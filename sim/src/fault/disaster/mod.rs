@@ -22,11 +22,7 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use self::{
-    absence::AWAY,
-    administrator::Administrator,
-    preview::{Before, Preview},
-};
+use self::{absence::AWAY, administrator::Administrator};
 use super::{
     Drawn, FaultType, Injected, Site,
     admin::store_of,
@@ -442,17 +438,16 @@ impl Disaster {
         let world = &self.world;
         // Divide `pick`, because its remainders already chose the lost nodes.
         let mut administrator = Administrator::new(self.stores.len(), lost, renewed, pick / 7);
-        let preview = administrator.preview(procedure, || Before::now(world)).await;
-        let preview = preview.map(|(before, answer)| Preview::new(world, before, answer, &self.lost_stores));
-        let left = self.judge_announcement(preview.as_ref(), lost);
-        let may_start_at_once = preview.as_ref().is_some_and(Preview::keeps_prophet);
+        let preview = administrator.preview(procedure).await;
+        let may_start_at_once = preview.response.prophet_keeps_majority;
+        let (dead, left): (Vec<_>, Vec<_>) = world.members().into_iter().partition(|node| lost.contains(node));
+        if may_start_at_once != (left.len() > dead.len()) {
+            world.misleads(format!("the preview is wrong about Prophet, of whose members {left:?} are left"));
+        }
         if may_start_at_once {
             administrator.start_lost(procedure);
         }
         administrator.reach_prophet(procedure).await;
-        if left.is_some() {
-            world.record().count("majorities of Prophet lost", 1);
-        }
         if !may_start_at_once {
             administrator.start_lost(procedure);
         }
@@ -467,7 +462,9 @@ impl Disaster {
         };
         join(administrator.give_up_stores(procedure), returning).await;
         // Skip the check if a survivor was kept down, because Prophet may have replaced its replicas.
-        preview.filter(|_| late.is_none()).inspect(|preview| preview.judge(world));
+        if late.is_none() {
+            preview.judge(world, &self.lost_stores);
+        }
     }
 
     /// Kills a surviving node that has a voter of the witness and is not a member of Prophet, and returns it. The
@@ -483,23 +480,6 @@ impl Disaster {
         world.keep_away(node);
         world.record().count("recoveries that had to wait for a survivor", 1);
         Some(node)
-    }
-
-    /// Checks that there is a preview, and that it correctly says whether Prophet keeps its majority. Returns the
-    /// surviving members if they are not a majority.
-    fn judge_announcement(&self, preview: Option<&Preview>, lost: &[usize]) -> Option<Vec<usize>> {
-        let world = &self.world;
-        let members = world.model().intents.members.clone();
-        let left: Vec<_> = members.iter().copied().filter(|node| !lost.contains(node)).collect();
-        let has_majority = 2 * left.len() > members.len();
-        match preview {
-            None => world.misleads("the cluster gives no preview".into()),
-            Some(preview) if preview.keeps_prophet() != has_majority => {
-                world.misleads(format!("the preview is wrong about Prophet, of whose members {left:?} are left"));
-            }
-            _ => {}
-        }
-        (!has_majority).then_some(left)
     }
 
     /// Checks the witness after the recovery. For half of the picks, then restarts nodes from their old data

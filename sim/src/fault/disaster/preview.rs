@@ -6,58 +6,27 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{Epoch, Shard, TraceEvent};
-use serde_json::Value;
+use matrixkv::{
+    api::recovery::{Fate, Outlook, Recovery},
+    types::{Epoch, Shard, TraceEvent},
+};
+use serde_json::json;
 
-use crate::{cluster::call::elements, show, world::World};
+use crate::{show, world::World};
 
-/// The outcome of a recovery for one shard, ordered from worst to best.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
-#[strum(serialize_all = "kebab-case")]
-enum Fate {
-    Empty,
-    OneReplica,
-    Kept,
-}
-
-/// The cluster's shards just before a preview is requested.
-pub(super) struct Before {
-    at: Duration,
-    shards: Vec<Shard>,
-}
-
-impl Before {
-    pub fn now(world: &World) -> Before {
-        Before { at: world.now(), shards: world.model().shards.descriptors() }
-    }
-}
-
-/// The response to `GET /recovery`.
+/// The response to `GET /recovery`, and the state of the cluster that it describes.
 pub(super) struct Preview {
-    answer: Value,
+    pub response: Recovery,
     /// The time of the request.
-    asked_at: Duration,
-    /// The stores whose data directories are lost.
-    lost: Vec<u64>,
+    pub asked_at: Duration,
     /// The shards that did not change while the request was in flight. Only these are checked.
-    shards: Vec<Shard>,
+    pub shards: Vec<Shard>,
 }
 
 impl Preview {
-    /// Creates the preview. Call it as soon as `answer` arrives, because it compares the shards before and after.
-    pub fn new(world: &World, Before { at, mut shards }: Before, answer: Value, lost: &[u64]) -> Preview {
-        let after = world.model().shards.descriptors();
-        shards.retain(|shard| after.contains(shard));
-        Preview { answer, asked_at: at, lost: lost.to_vec(), shards }
-    }
-
-    /// Returns whether the preview says that a majority of Prophet's members survives.
-    pub fn keeps_prophet(&self) -> bool {
-        self.answer["prophet-keeps-majority"] == true
-    }
-
-    /// Checks the preview against the result. Call it after the recovery has finished.
-    pub fn judge(&self, world: &World) {
+    /// Checks the preview against the result of the recovery from the loss of the stores `lost`. Call it after the
+    /// recovery has finished.
+    pub fn judge(&self, world: &World, lost: &[u64]) {
         let observer = &world.record().observer;
         for shard in &self.shards {
             let is_recovered = observer.model().shards.is_recovered_since(shard);
@@ -68,17 +37,17 @@ impl Preview {
                 (true, None) => Fate::Empty,
             };
             let view = self.view(shard);
-            let announced = view["fate"].as_str().and_then(|fate| fate.parse::<Fate>().ok());
-            let counter = match announced {
-                Some(fate) if fate == result => result.to_string(),
-                Some(fate) if fate < result && view["final"] == false && self.has_caught_up(world, shard, result) => {
-                    "a replica caught up".into()
+            let (name, is_final) = (json!(result), view.is_none_or(|view| view.is_final));
+            let counter = match view.map(|view| view.fate) {
+                Some(fate) if fate == result => name.as_str().expect("a fate has a name"),
+                Some(fate) if !is_final && keeps_more(result, fate) && self.has_caught_up(world, shard, result) => {
+                    "a replica caught up"
                 }
-                Some(fate) if self.was_overtaken(world, shard, fate, result) => "the members changed".into(),
-                _ if !is_recovered && observer.model().shards.is_absorbed(shard.id) => "it was merged".into(),
+                Some(fate) if was_overtaken(world, shard, lost, fate, result) => "the members changed",
+                _ if !is_recovered && observer.model().shards.is_absorbed(shard.id) => "it was merged",
                 _ => {
-                    let shard = show::shard(shard);
-                    world.misleads(format!("the preview of the recovery says {view}, and {result} came true: {shard}"));
+                    let (view, shard) = (json!(view), show::shard(shard));
+                    world.misleads(format!("the preview of the recovery says {view}, and {name} came true: {shard}"));
                     continue;
                 }
             };
@@ -87,10 +56,10 @@ impl Preview {
     }
 
     /// Returns the preview's entry for the shard, or the entry that covers its first key if no node knew the shard.
-    fn view(&self, shard: &Shard) -> &Value {
-        let (all, start) = (elements(&self.answer["shards"]), String::from_utf8_lossy(&shard.range.start));
-        let named = all.iter().find(|view| view["shard-id"] == shard.id.0);
-        named.or_else(|| all.iter().rfind(|view| view["start"].as_str() <= Some(&*start))).unwrap_or(&Value::Null)
+    fn view(&self, shard: &Shard) -> Option<&Outlook> {
+        let (all, start) = (&self.response.shards, String::from_utf8_lossy(&shard.range.start));
+        let named = all.iter().find(|view| view.shard_id == Some(shard.id.0));
+        named.or_else(|| all.iter().rfind(|view| *view.range.start <= *start))
     }
 
     /// Returns whether a replica that `result` depends on received its rows after the preview, through a split, a
@@ -111,27 +80,31 @@ impl Preview {
             _ => false,
         })
     }
+}
 
-    /// Returns whether the preview was right for the membership at its time, and the result is right for a later one.
-    fn was_overtaken(&self, world: &World, shard: &Shard, announced: Fate, result: Fate) -> bool {
-        let next = |Shard { id, epoch, .. }: &Shard| {
-            let epochs =
-                [Epoch { conf_ver: epoch.conf_ver + 1, ..*epoch }, Epoch { version: epoch.version + 1, ..*epoch }];
-            epochs.into_iter().find_map(|epoch| world.model().shards.reported(*id, epoch).cloned())
-        };
-        self.fate_by_members(shard) == announced
-            && std::iter::successors(next(shard), next).any(|later| self.fate_by_members(&later) == result)
-    }
+/// Returns whether the outcome `one` is better than `other`.
+fn keeps_more(one: Fate, other: Fate) -> bool {
+    matches!((one, other), (Fate::Kept, Fate::OneReplica | Fate::Empty) | (Fate::OneReplica, Fate::Empty))
+}
 
-    fn fate_by_members(&self, shard: &Shard) -> Fate {
-        let voters_left = shard.voters().filter(|peer| !self.lost.contains(&peer.store.0)).count();
-        if 2 * voters_left > shard.voters().count() {
-            Fate::Kept
-        } else if shard.peers.iter().any(|peer| !self.lost.contains(&peer.store.0)) {
-            Fate::OneReplica
-        } else {
-            Fate::Empty
-        }
+/// Returns whether the preview was right for the membership at its time, and the result is right for a later one.
+fn was_overtaken(world: &World, shard: &Shard, lost: &[u64], announced: Fate, result: Fate) -> bool {
+    let next = |Shard { id, epoch, .. }: &Shard| {
+        let epochs = [Epoch { conf_ver: epoch.conf_ver + 1, ..*epoch }, Epoch { version: epoch.version + 1, ..*epoch }];
+        epochs.into_iter().find_map(|epoch| world.model().shards.reported(*id, epoch).cloned())
+    };
+    fate_by_members(shard, lost) == announced
+        && std::iter::successors(next(shard), next).any(|later| fate_by_members(&later, lost) == result)
+}
+
+fn fate_by_members(shard: &Shard, lost: &[u64]) -> Fate {
+    let voters_left = shard.voters().filter(|peer| !lost.contains(&peer.store.0)).count();
+    if 2 * voters_left > shard.voters().count() {
+        Fate::Kept
+    } else if shard.peers.iter().any(|peer| !lost.contains(&peer.store.0)) {
+        Fate::OneReplica
+    } else {
+        Fate::Empty
     }
 }
 
