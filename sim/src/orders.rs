@@ -2,8 +2,6 @@
 //! injects and heals them all, so a program that crashes or disconnects leaves no fault half done.
 
 use std::{
-    future::pending,
-    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -11,12 +9,11 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{Either, select};
 use tokio::sync::{mpsc, oneshot};
 use toml::Table;
 
 use crate::{
-    cluster::{Cluster, probe},
+    cluster::{Cluster, probe, wait_until},
     fault::Injected,
     nemesis::Nemesis,
     plan::{Plan, Timed},
@@ -51,20 +48,15 @@ impl<C: Cluster> Orders<C> {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let orders = Orders { cluster: cluster.clone(), sender, is_plan_over: Arc::default() };
         let mut nemesis = N::start(cluster, plan.faults.iter().enumerate(), cluster.now());
-        let (mut heal_at, mut faults) = (Some(cluster.now() + plan.heal_at), plan.faults.len());
+        let (heal_at, mut faults) = (cluster.now() + plan.heal_at, plan.faults.len());
         let (own, has_faults) = (orders.clone(), faults > 0);
         let obey = async move {
             let Orders { cluster, is_plan_over, .. } = &own;
             loop {
-                let end_of_plan = async move {
-                    match heal_at {
-                        Some(at) => cluster.sleep(at.saturating_sub(cluster.now())).await,
-                        None => pending().await,
-                    }
-                };
-                let order = match select(pin!(receiver.recv()), pin!(end_of_plan)).await {
-                    Either::Left((order, _)) => order,
-                    Either::Right(_) => None,
+                let order = tokio::select! {
+                    biased;
+                    order = receiver.recv() => order,
+                    () = cluster.sleep(heal_at.saturating_sub(cluster.now())), if !own.is_plan_over() => None,
                 };
                 if let Some(Order::Inject(timed)) = order {
                     nemesis.add(cluster, faults, timed.later(cluster.now()));
@@ -75,7 +67,6 @@ impl<C: Cluster> Orders<C> {
                 if has_faults || order.is_some() {
                     std::mem::take(&mut nemesis).heal(cluster).await;
                 }
-                heal_at = None;
                 is_plan_over.store(true, Ordering::Relaxed);
                 if let Some(Order::Heal(healed)) = order {
                     // The program may have crashed meanwhile.
@@ -129,9 +120,7 @@ impl<C: Cluster> Orders<C> {
 
     /// Waits until the plan is over, then calls [`Self::heal`].
     pub async fn heal_after_plan(&self) -> Result<(), String> {
-        while !self.is_plan_over() {
-            self.cluster.sleep(PLAN_GLANCE).await;
-        }
+        wait_until(&self.cluster, Duration::MAX, PLAN_GLANCE, || self.is_plan_over()).await;
         self.heal().await
     }
 }

@@ -101,7 +101,7 @@ impl EmptyFolder {
             stores.extend(store_of(world, *node).await);
         }
         wait_for_survivors(world, &nodes).await.ok_or(skip::NO_LOSS)?;
-        let mut emptied = living_shards(world);
+        let mut emptied = world.model().shards.unabsorbed();
         emptied.retain(|shard| surviving_voters(world, shard, &nodes).is_empty());
         let names = show::list(emptied.iter().map(|shard| shard.id.to_string()));
         let beyond_recovery = match emptied.is_empty() {
@@ -138,10 +138,6 @@ impl EmptyFolder {
     }
 }
 
-fn living_shards(world: &World) -> Vec<Shard> {
-    world.model().shards.unabsorbed()
-}
-
 /// Returns the nodes with a voter of `shard`, other than the `lost` ones.
 fn surviving_voters(world: &World, shard: &Shard, lost: &[usize]) -> Vec<usize> {
     let nodes = shard.voters().filter_map(|peer| world.model().shards.node_of(shard.id, peer.replica));
@@ -155,15 +151,12 @@ async fn wait_for_survivors(world: &World, lost: &[usize]) -> bool {
         let left = surviving_voters(world, shard, lost);
         left.is_empty() || left.iter().any(|node| world.model().progress.has_all(*node, shard.id))
     };
-    let until = world.now() + EMPTY_PATIENCE;
-    while world.now() < until {
+    let is_safe = || {
         let is_free = world.procedure().is_none() && lost.iter().all(|node| world.state(*node) == State::Up);
-        if is_free && living_shards(world).iter().all(is_caught_up) {
-            return true;
-        }
-        world.sleep(GLANCE).await;
-    }
-    false
+        let shards = world.model().shards.unabsorbed();
+        is_free && shards.iter().all(is_caught_up)
+    };
+    wait_until(world, world.now() + EMPTY_PATIENCE, GLANCE, is_safe).await
 }
 
 /// Starts a procedure in which an administrator gives up these `nodes` and their `stores`.
@@ -394,18 +387,13 @@ async fn wait_for_a_loss(world: &World) -> Result<(), SkipReason> {
 
 /// Checks that a member of Prophet that forgot its votes does not rejoin under its old replica id.
 async fn demand_another_member(world: &World, node: usize, before: ReplicaId) {
-    let patience = world.now() + MEMBER_MARGIN;
-    while world.now() < patience {
-        let members = world.model().shards.prophet_members();
-        match members.get(&node) {
-            Some(after) if *after == before => {
-                let message = format!("node{node} came back with an empty folder, and is Prophet's {after} again");
-                return world.record().violation(Invariant::Ranges, world.now(), message);
-            }
-            Some(_) => return world.record().count("members that came back as another one", 1),
-            None => world.sleep(GLANCE * 50).await,
-        }
+    let member = || async { world.model().shards.prophet_members().remove(&node).ok_or(()) };
+    let Ok(after) = retry(world, world.now() + MEMBER_MARGIN, GLANCE * 50, member).await else { return };
+    if after == before {
+        let message = format!("node{node} came back with an empty folder, and is Prophet's {after} again");
+        return world.record().violation(Invariant::Ranges, world.now(), message);
     }
+    world.record().count("members that came back as another one", 1);
 }
 
 /// Checks that a node that lost its data rejoins under a new store id. The old id made promises that it has forgotten.

@@ -13,6 +13,7 @@ use crate::{
     cluster::{
         Cluster,
         call::{Call, Called, elements},
+        wait_until,
     },
     env::KillKind,
     knobs::Knobs,
@@ -38,9 +39,7 @@ pub(super) struct Procedure {
 impl Procedure {
     /// Waits until no other procedure is in progress.
     pub async fn wait_for_turn(world: &World) {
-        while world.agenda().procedure.is_some() {
-            world.sleep(AGAIN).await;
-        }
+        wait_until(world, Duration::MAX, AGAIN, || world.procedure().is_none()).await;
     }
 
     /// Runs `steps` to completion in a task of their own.
@@ -86,6 +85,17 @@ impl Procedure {
                 return called;
             }
             self.wait(format!("gets {called} for {call}")).await;
+        }
+    }
+
+    /// Resends `call` to `node` until it succeeds.
+    pub async fn insist_at(&self, node: usize, call: Call) -> Called {
+        loop {
+            let called = call.to(&self.world, node).await;
+            if called.status() == Some(200) {
+                return called;
+            }
+            self.wait(format!("gets {called} from node{node} for {call}")).await;
         }
     }
 

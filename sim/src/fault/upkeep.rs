@@ -74,7 +74,7 @@ impl FaultType for Upkeep {
                 procedure.wait_for_leave(upkeep.asks_for_node.then_some(*node)).await;
                 let store = store_of(&procedure.world, *node).await;
                 upkeep.take_down(&procedure, *node).await;
-                procedure.wait_until_ready(*node, "/ready").await;
+                procedure.insist_at(*node, Call::get("/ready")).await;
                 if !upkeep.asks_for_node {
                     procedure.wait_until_rejoined(*node, store.filter(|_| upkeep.replaces_disks)).await;
                 }
@@ -122,21 +122,11 @@ impl Procedure {
     /// Waits until `node` is strictly ready, and checks that no shard still has a voter on the `lost` store. An
     /// orchestrator would take down the next node at this point.
     async fn wait_until_rejoined(&self, node: usize, lost: Option<u64>) {
-        self.wait_until_ready(node, "/ready?strict=true").await;
+        self.insist_at(node, Call::get("/ready?strict=true")).await;
         let observer = &self.world.record().observer;
         let mut shards = observer.model().shards.unabsorbed().into_iter();
         if let Some(shard) = shards.find(|shard| shard.voters().any(|peer| Some(peer.store.0) == lost)) {
             self.world.misleads(format!("node{node} is strictly ready, and {} has a voter on its lost disk", shard.id));
-        }
-    }
-
-    async fn wait_until_ready(&self, node: usize, path: &str) {
-        loop {
-            let called = Call::get(path).to(&self.world, node).await;
-            if called.status() == Some(200) {
-                return;
-            }
-            self.wait(format!("waits until node{node} is ready, and gets {called}")).await;
         }
     }
 }

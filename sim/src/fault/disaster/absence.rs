@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{AGAIN, BOUNDS, Disaster, GLANCE, PATIENCE};
 use crate::{
     check::Invariant,
-    cluster::{Cluster, call::Call},
+    cluster::{Cluster, call::Call, wait_until},
     env::KillKind,
     fault::{Configure, admin::store_of, procedure::Procedure},
     show,
@@ -58,8 +58,7 @@ impl Disaster {
         world.agenda().clients_wait_until = until + AWAY * 2;
         world.sleep(AGAIN).await;
         let are_up = || away.iter().all(|node| world.state(*node) == State::Up);
-        let is_moment = || (are_up() && self.is_survivable(&[other], |_| true)).then_some(());
-        if self.look_for(until, is_moment).await.is_none() {
+        if !wait_until(world, until, GLANCE, || are_up() && self.is_survivable(&[other], |_| true)).await {
             world.agenda().clients_wait_until = Duration::ZERO;
             return None;
         }
@@ -171,9 +170,9 @@ impl Disaster {
                 let has_policy = world.model().progress.has_policy(other);
                 let has_store = !self.lost_stores.contains(&self.stores[other]);
                 let is_safe = shards.iter().all(|shard| self.is_kept(shard, &absence.lost));
-                (are_up && has_policy && has_store && is_safe).then_some(())
+                are_up && has_policy && has_store && is_safe
             };
-            if self.look_for(world.now() + AGAIN, is_moment).await.is_some() {
+            if wait_until(&world, world.now() + AGAIN, GLANCE, is_moment).await {
                 return true;
             }
         }

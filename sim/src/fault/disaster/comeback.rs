@@ -4,8 +4,13 @@
 
 use std::time::Duration;
 
-use super::Disaster;
-use crate::{cluster::Cluster, env::KillKind, show, world::State};
+use super::{Disaster, GLANCE};
+use crate::{
+    cluster::{Cluster, wait_until},
+    env::KillKind,
+    show,
+    world::State,
+};
 
 /// The time for the survivors to persist which stores are gone: one heartbeat and one save of the address book.
 const SAVED_WITHIN: Duration = Duration::from_secs(10);
@@ -26,10 +31,9 @@ impl Disaster {
         let (lost, mut survivors): (Vec<_>, Vec<_>) = nodes.clone().partition(|node| lost.contains(node));
         let is_moment = || {
             let are_up = world.nodes_in(State::Up).len() == nodes.len();
-            (are_up && survivors.iter().all(|node| world.model().folders.knows_as_gone(*node, &self.lost_stores)))
-                .then_some(())
+            are_up && survivors.iter().all(|node| world.model().folders.knows_as_gone(*node, &self.lost_stores))
         };
-        if survivors.is_empty() || self.look_for(world.now() + SAVED_WITHIN, is_moment).await.is_none() {
+        if survivors.is_empty() || !wait_until(world, world.now() + SAVED_WITHIN, GLANCE, is_moment).await {
             return;
         }
         for node in nodes {
@@ -55,7 +59,7 @@ impl Disaster {
             world.sleep(PAUSE).await;
         }
         copies.abandon().await;
-        world.sleep(super::GLANCE).await;
+        world.sleep(GLANCE).await;
         lost.into_iter().for_each(|node| world.bring_back(node));
         world.record().count("returns of folders that were given up", 1);
     }

@@ -37,7 +37,7 @@ use crate::{
     cluster::{
         Cluster,
         call::{Call, Called, encoded},
-        probe,
+        probe, retry, wait_until,
     },
     env::{Image, KillKind},
     knobs::{Knobs, pick},
@@ -236,7 +236,7 @@ impl Disaster {
                 return false;
             }
         }
-        let read = read_first_key().to_any(&self.world, self.world.now().as_millis() as u64).await;
+        let read = read_key(KEYS[0]).to_any(&self.world, self.world.now().as_millis() as u64).await;
         self.version = self.version.max(version(&read));
         true
     }
@@ -278,22 +278,12 @@ impl Disaster {
             .any(|node| !lost.contains(node) && self.world.model().progress.has_all(*node, shard.id))
     }
 
-    /// Polls `found` until it returns a value. Returns `None` at the deadline `until`.
-    async fn look_for<T>(&self, until: Duration, found: impl Fn() -> Option<T>) -> Option<T> {
-        while self.world.now() < until {
-            if let Some(found) = found() {
-                return Some(found);
-            }
-            self.world.sleep(GLANCE).await;
-        }
-        None
-    }
-
     /// Waits until a majority of the witness can be destroyed without losing any write, and returns those nodes. The
     /// caller must destroy them before time advances.
     async fn wait_for_moment(&mut self, fault: &LoseMajority) -> Vec<usize> {
         let chosen = || self.choose(fault.pick, Loss::Majority).filter(|(lost, _)| self.is_survivable(lost, |_| true));
-        let (lost, _) = self.look_for(Duration::MAX, chosen).await.expect("it waits for ever");
+        let chosen = retry(&self.world, Duration::MAX, GLANCE, || async { chosen().ok_or(()) });
+        let (lost, _) = chosen.await.expect("it waits for ever");
         self.kept_until = self.world.now();
         lost
     }
@@ -322,7 +312,8 @@ impl Disaster {
         }
         let is_survivable = |lost: &[usize]| self.is_survivable(lost, |shard| !is_all || !is_witness(shard));
         let choose = |pick| self.choose(pick, fault.loss).filter(|(lost, _)| is_survivable(lost));
-        let chosen = self.look_for(until, || (fault.pick..).take(self.stores.len()).find_map(choose)).await;
+        let choose_any = || async { (fault.pick..).take(self.stores.len()).find_map(choose).ok_or(()) };
+        let chosen = retry(&world, until, GLANCE, choose_any).await.ok();
         let mut special = chosen.clone().map(|(lost, _)| (lost, None));
         self.kept_until = if is_all { Duration::ZERO } else { world.now() };
         if let Some((mut lost, behind)) = chosen.filter(|_| fault.loss == Loss::Behind) {
@@ -375,8 +366,8 @@ impl Disaster {
             self.part_halves(lost, behind, pick).await;
         }
         let lost = &*lost;
-        let is_moment = || self.is_survivable(lost, |shard| !is_witness(shard)).then_some(());
-        if !is_known || self.look_for(until.max(world.now()) + GLANCE * 10, is_moment).await.is_none() {
+        let is_moment = || self.is_survivable(lost, |shard| !is_witness(shard));
+        if !is_known || !wait_until(&world, until.max(world.now()) + GLANCE * 10, GLANCE, is_moment).await {
             world.net().set_bandwidth(behind, None);
             world.restart(behind);
             return false;
@@ -499,13 +490,8 @@ impl Disaster {
         for (key, register) in KEYS.iter().zip(&self.values) {
             let mut possible: Vec<_> = register.since(self.kept_until).cloned().collect();
             for node in 0..world.knobs().nodes {
-                let found = loop {
-                    let called = Call::get(format!("/get?key={}", encoded(key))).to(world, node).await;
-                    match called.json() {
-                        read if called.status() != Some(200) => procedure.wait(format!("reads {read} for {key}")).await,
-                        read => break read["value"].as_str().filter(|_| read["found"] == true).map(String::from),
-                    }
-                };
+                let read = procedure.insist_at(node, read_key(key)).await.json();
+                let found = read["value"].as_str().filter(|_| read["found"] == true).map(String::from);
                 if !possible.contains(&found) {
                     let message =
                         format!("after the recovery node{node} reads {found:?} for {key}, not one of {possible:?}");
@@ -523,7 +509,7 @@ impl Disaster {
         let Some(before) = self.version else { return };
         let is_done = |called: &Called| called.status() == Some(200);
         procedure.insist(&Call::post("/set", json!({ "key": KEYS[0], "value": "recovered" })), is_done).await;
-        let read = procedure.insist(&read_first_key(), is_done).await;
+        let read = procedure.insist(&read_key(KEYS[0]), is_done).await;
         if let Some(after) = version(&read).filter(|after| *after <= before) {
             let message = format!("{} had version {before}, and a write after the recovery got {after}", KEYS[0]);
             self.world.record().violation(Invariant::Keys, self.world.now(), message);
@@ -545,8 +531,8 @@ fn set_aside(world: &World, node: usize, files: &Image) {
     disk.fence();
 }
 
-fn read_first_key() -> Call {
-    Call::get(format!("/get?key={}", encoded(KEYS[0])))
+fn read_key(key: &str) -> Call {
+    Call::get(format!("/get?key={}", encoded(key)))
 }
 
 /// Returns the version in the response to a read.

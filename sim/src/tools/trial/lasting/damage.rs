@@ -26,7 +26,7 @@ use crate::{
     },
     cluster::{
         call::{Call, encoded},
-        probe, retry, verification,
+        probe, retry, verification, wait_until,
     },
     env::{Among, KillKind},
     knobs::seeded_rng,
@@ -98,11 +98,9 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
     let mut supervisors = Vec::new();
     for &node in &nodes {
         world.restart(node);
-        let (disk, operation) = (world.disk(node), rng.between(1, SET_ASIDE_OPERATIONS));
+        let (own, disk, operation) = (world.clone(), world.disk(node), rng.between(1, SET_ASIDE_OPERATIONS));
         let arm = spawn(async move {
-            while !disk.has_file(GIVEN_UP) {
-                sleep(GLANCE).await;
-            }
+            wait_until(&own, Duration::MAX, GLANCE, || disk.has_file(GIVEN_UP)).await;
             disk.arm_crash(operation);
         });
         supervisors.push((node, arm, restart_after_power_cut(world, node)));
@@ -208,9 +206,7 @@ fn page_of(world: &World, node: usize, key: &[u8]) -> Result<Option<std::ops::Ra
 fn restart_after_power_cut(world: &World, node: usize) -> JoinHandle<()> {
     let world = world.clone();
     spawn(async move {
-        while !world.disk(node).crashed() {
-            sleep(GLANCE).await;
-        }
+        wait_until(&world, Duration::MAX, GLANCE, || world.disk(node).crashed()).await;
         world.kill(node, KillKind::Power).await;
         world.record().count("power cuts in repairs", 1);
         sleep(GLANCE * 10).await;

@@ -21,7 +21,7 @@ use crate::{
     cluster::{
         Cluster,
         call::{Call, elements},
-        probe, verification,
+        probe, verification, wait_until,
     },
     env::KillKind,
     fault::store_of,
@@ -92,15 +92,10 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), B
     let has_files_aside = || world.disk(keeper).has_file(VALUES_ASIDE);
     spoil_page(load, keeper, number).await;
     world.restart(keeper);
-    let is_set_aside = async {
-        while !has_files_aside() {
-            sleep(GLANCE).await;
-        }
-    };
     // The verification makes the node read its corrupt page.
     tokio::select! {
         biased;
-        () = is_set_aside => {}
+        _ = wait_until(world, Duration::MAX, GLANCE, has_files_aside) => {}
         whole = demand_whole(world) => {
             world.record().skip("set-aside", "the page was rewritten or freed before it was read");
             return whole;
