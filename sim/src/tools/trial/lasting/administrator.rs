@@ -3,20 +3,14 @@
 use serde_json::json;
 
 use super::load::Load;
-use crate::{
-    cluster::call::{Call, elements},
-    knobs::Knobs,
-    world::State,
-};
+use crate::{cluster::call::Call, knobs::Knobs, world::State};
 
 /// Follows the status's remedy for a problem that names `node`. Returns a description of the remedy, or an error that
 /// says why none could be followed.
 pub(super) async fn follow_status(load: &Load, node: usize) -> Result<String, String> {
     let (world, name) = (&load.world, Knobs::host(node));
-    let status = load.send(Call::get("/status"), 0).await.called.json();
-    let problems = elements(&status["problems"]).iter();
-    let named = problems.filter(|problem| problem["what"].as_str().is_some_and(|what| what.contains(&name)));
-    let remedies: Vec<_> = named.filter_map(|problem| problem["remedy"].as_str()).collect();
+    let named = load.problems().await?.into_iter().filter(|problem| problem.what.contains(&name));
+    let remedies: Vec<_> = named.map(|problem| problem.remedy).collect();
     for remedy in &remedies {
         match world.state(node) {
             State::Down if remedy.starts_with("start ") => world.restart(node),

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use madsim::time::sleep;
-use matrixkv::types::ShardId;
+use matrixkv::{
+    api::status::{Problem, Status},
+    types::ShardId,
+};
 
 use super::Broken;
 use crate::{
@@ -93,6 +96,13 @@ impl Load {
         let address = world.client_address(self.sound[turn as usize % self.sound.len()]);
         let called = call.at(world, address, world.knobs().request_deadline + TRAVEL_MAX).await;
         Sample { call, called, took: world.now() - began }
+    }
+
+    /// Returns the problems that the status reports.
+    pub async fn problems(&self) -> Result<Vec<Problem>, String> {
+        let called = self.send(Call::get("/status"), 0).await.called;
+        let status = serde_json::from_str::<Status>(&called.text());
+        status.map(|status| status.problems).map_err(|_| format!("the request for the status gets {called}"))
     }
 
     /// Retries `call` until it succeeds or times out.

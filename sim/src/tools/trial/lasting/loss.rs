@@ -4,8 +4,8 @@
 use std::{ops::Range, time::Duration};
 
 use madsim::time::sleep;
-use matrixkv::types::abbreviate_key;
-use serde_json::{Value, json};
+use matrixkv::{api::status::Problem, types::abbreviate_key};
+use serde_json::json;
 
 use super::{
     Broken,
@@ -16,7 +16,7 @@ use super::{
 use crate::{
     check::{Invariant, register::Fate, sums::VALUES},
     cluster::{
-        call::{Call, Called, elements},
+        call::{Call, Called},
         verification,
     },
     env::KillKind,
@@ -159,8 +159,8 @@ async fn append(load: &Load, number: u64) -> Result<bool, Broken> {
 /// report that.
 async fn has_stopped(load: &Load, number: u64) -> Result<bool, Broken> {
     let (world, until) = (&load.world, load.world.now() + GRACE);
-    let is_stop = |problem: &Value| problem["what"].as_str().is_some_and(|what| what.contains("has stopped"));
-    while !problems(load).await.iter().any(|problem| is_stop(problem) && advises_deletion(problem)) {
+    let is_stop = |problem: &Problem| problem.what.contains("has stopped") && problem.remedy.contains(DELETE_LOST);
+    while !load.problems().await.unwrap_or_default().iter().any(is_stop) {
         if world.now() > until {
             // The append may never have reached a log: a connection from before the power cut breaks only when it is
             // used. A shard that applies a later write has not stopped, and the key must then end up missing.
@@ -193,14 +193,6 @@ async fn resume_stopped_shard(load: &Load, number: u64) -> Result<(), Broken> {
     Ok(())
 }
 
-async fn problems(load: &Load) -> Vec<Value> {
-    elements(&load.send(Call::get("/status"), 0).await.called.json()["problems"]).to_vec()
-}
-
-fn advises_deletion(problem: &Value) -> bool {
-    problem["remedy"].as_str().is_some_and(|remedy| remedy.contains(DELETE_LOST))
-}
-
 pub(super) fn delete_lost() -> Call {
     Call::post("/verify", json!({ "delete-lost": true }))
 }
@@ -213,8 +205,8 @@ async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Broken> {
     for number in numbers {
         loop {
             sleep(GLANCE).await;
-            let problems = problems(load).await;
-            if problems.iter().any(advises_deletion) {
+            let problems = load.problems().await.unwrap_or_default();
+            if problems.iter().any(|problem| problem.remedy.contains(DELETE_LOST)) {
                 load.insist(delete_lost()).await?;
             }
             let sample = load.send(load.get(number), 0).await;
@@ -222,7 +214,7 @@ async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Broken> {
                 break;
             }
             if world.now() > until {
-                let (limit, problems) = (show::time(HEALS_WITHIN), Value::from(problems));
+                let (limit, problems) = (show::time(HEALS_WITHIN), json!(problems));
                 return Err((Invariant::Recovery, format!("after {limit} {}, beside {problems}", sample.failure())));
             }
         }

@@ -44,15 +44,17 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
     let (node, load) = (leader.node, Load::new(world, leader.node));
     world.record().fault("lasting", world.now(), Duration::ZERO, &format!("node{node}: {fault}"));
     let lost_before = world.lost_leaders();
-    let judged = match fault {
-        LastingFault::DistantNode { round_trip } => {
-            let others = (0..world.knobs().nodes).filter(|other| *other != node);
-            let inject = || others.for_each(|other| world.net().set_distance(node, other, round_trip / 2));
-            match service::demand(&load, inject).await {
-                Ok(()) if round_trip >= NOTICED_ROUND_TRIP => service::demand_named(&load, node, "network").await,
-                served => served,
-            }
+    let set_distance = |distance| {
+        for other in (0..knobs.nodes).filter(|other| *other != node) {
+            world.net().set_distance(node, other, distance);
         }
+    };
+    let judged = match fault {
+        LastingFault::DistantNode { round_trip } => match service::demand(&load, || set_distance(round_trip / 2)).await
+        {
+            Ok(()) if round_trip >= NOTICED_ROUND_TRIP => service::demand_named(&load, node).await,
+            served => served,
+        },
         LastingFault::NarrowDisk { bytes_per_second } => {
             service::demand(&load, || world.disk(node).set_bandwidth(Some(bytes_per_second))).await
         }
@@ -95,17 +97,12 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
         return world.record().violation(invariant, world.now(), format!("node{node}: {fault}, and {why}"));
     }
     match fault {
-        LastingFault::DistantNode { .. } => {
-            let others = (0..knobs.nodes).filter(|other| *other != node);
-            let heal = || others.for_each(|other| world.net().set_distance(node, other, Duration::ZERO));
-            service::demand_rehabilitation(&load, heal).await;
-        }
-        LastingFault::NarrowDisk { .. } => {
-            service::demand_rehabilitation(&load, || world.disk(node).set_bandwidth(None)).await;
-        }
-        LastingFault::SlowCpu { .. } => service::demand_rehabilitation(&load, || world.cpu(node).set_slowdown(1)).await,
-        _ => {}
+        LastingFault::DistantNode { .. } => set_distance(Duration::ZERO),
+        LastingFault::NarrowDisk { .. } => world.disk(node).set_bandwidth(None),
+        LastingFault::SlowCpu { .. } => world.cpu(node).set_slowdown(1),
+        _ => return,
     }
+    service::demand_rehabilitation(&load).await;
 }
 
 /// Repeatedly pauses `node` for `waits`, until its process exits.

@@ -11,10 +11,7 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    cluster::{
-        call::{Call, elements},
-        probe::eventually,
-    },
+    cluster::{call::Call, probe::eventually},
     knobs::Knobs,
     show,
 };
@@ -65,35 +62,19 @@ pub(super) fn demand_all_done(samples: &[Sample], when: &str) -> Result<(), Brok
     ))
 }
 
-/// Checks that the status reports `node` as slow, with this `cause`.
-pub(super) async fn demand_named(load: &Load, node: usize, cause: &str) -> Result<(), Broken> {
-    let called = load.send(Call::get("/status"), 0).await.called;
-    let status = called.json();
-    let mut whats = elements(&status["problems"]).iter().filter_map(|problem| problem["what"].as_str());
-    let is_named = whats.any(|what| what.starts_with(&Knobs::host(node)) && what.contains(&format!("slow {cause}")));
-    if is_named {
-        Ok(())
-    } else if status.is_null() {
-        Err((Invariant::Recovery, format!("the request for the status gets {called}")))
-    } else {
-        Err((Invariant::Recovery, format!("the status does not name its slow {cause}: {status}")))
-    }
+/// Checks that the status reports a slow network for `node`.
+pub(super) async fn demand_named(load: &Load, node: usize) -> Result<(), Broken> {
+    let (problems, name) = (load.problems().await.map_err(|why| (Invariant::Recovery, why))?, Knobs::host(node));
+    let is_named =
+        problems.iter().any(|problem| problem.what.starts_with(&name) && problem.what.contains("slow network"));
+    is_named.ok_or_else(|| (Invariant::Recovery, format!("the status does not name its slow network: {problems:?}")))
 }
 
-/// Calls `heal` to make the node fast again, and checks that the status stops reporting a slow store.
-pub(super) async fn demand_rehabilitation(load: &Load, heal: impl FnOnce()) {
-    heal();
+/// Checks that the status stops reporting a slow store, once the node is fast again.
+pub(super) async fn demand_rehabilitation(load: &Load) {
     let is_over = eventually(&load.world, async || {
-        let called = load.send(Call::get("/status"), 0).await.called;
-        let status = called.json();
-        match elements(&status["problems"])
-            .iter()
-            .find(|problem| problem["code"] == <&str>::from(ProblemCode::SlowStore))
-        {
-            Some(problem) => Err(format!("the status says that {}", problem["what"])),
-            None if status["problems"].is_array() => Ok(()),
-            None => Err(format!("the request for the status gets {called}")),
-        }
+        let slow = load.problems().await?.into_iter().find(|problem| problem.is(ProblemCode::SlowStore));
+        slow.map_or(Ok(()), |problem| Err(format!("the status says that {}", problem.what)))
     });
     load.world.record().count("slow nodes that were healed", is_over.await.into());
 }
