@@ -14,7 +14,7 @@ use super::{
     recovery::GRACE,
 };
 use crate::{
-    check::{Invariant, sums::VALUES},
+    check::Invariant,
     cluster::{Cluster, call::Call, verification, wait_until},
     env::KillKind,
     fault::store_of,
@@ -40,9 +40,7 @@ pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
     let numbers = (1..=COLD_VALUES).map(|number| (COLD_VALUES + number) * knobs.keys as u64);
     let first = numbers.clone().min_by_key(|number| load.key(*number)).expect("there are values");
     world.kill(node, KillKind::Process).await;
-    for number in numbers {
-        load.insist(load.put(number, VALUE_BYTES)).await?;
-    }
+    load.write(numbers, VALUE_BYTES).await?;
     let shard = load.shard_of(first);
     world.intend(|intents| intents.may_shrink.insert(shard));
     load.insist(Call::post("/operators", json!({ "command": "remove-replica", "shard": shard.0, "store": store })))
@@ -51,7 +49,7 @@ pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
     world.net().set_bandwidth(node, BANDWIDTH);
     world.restart(node);
 
-    let place = || world.disk(node).find(VALUES, Load::marker(first).as_bytes());
+    let place = || load.place(node, first);
     wait_until(world, world.now() + World::SETTLES_WITHIN, GLANCE, || place().is_some()).await;
     sleep(FLUSH_TIME).await;
     world.intend(|intents| intents.damage.arriving = Some(node));

@@ -17,20 +17,20 @@ use serde_json::json;
 use super::{
     Broken,
     load::{Load, VALUE_BYTES},
-    recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN, write},
+    recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN},
 };
 use crate::{
     check::{
         Invariant,
-        sums::{GIVEN_UP, STORE, VALUES},
+        sums::{GIVEN_UP, STORE},
     },
     cluster::{
         call::{Call, encoded},
-        probe, retry, verification, wait_until,
+        probe, retry, wait_until,
     },
     env::{Among, KillKind},
     knobs::seeded_rng,
-    world::{State, World},
+    world::World,
 };
 
 /// Number of values written before some of them are corrupted. They fill the WAL several times, so the first ones are
@@ -49,12 +49,11 @@ const SET_ASIDE_OPERATIONS: u64 = 30;
 pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
     let (world, nodes) = (&load.world, load.world.knobs().nodes);
     let mut rng = seeded_rng(world.knobs().seed, "power cuts in repairs");
-    write(load, 0..COLD_VALUES).await?;
+    load.write(0..COLD_VALUES, VALUE_BYTES).await?;
     let (mut cold, mut damaged) = (0..COLD_VALUES, Vec::new());
     for node in (first..first + count).map(|node| node % nodes) {
         for _ in 0..3 {
-            let place = |number| Some((number, world.disk(node).find(VALUES, Load::marker(number).as_bytes())?));
-            let found = cold.find_map(place);
+            let found = cold.find_map(|number| Some((number, load.place(node, number)?)));
             let (number, place) = found.ok_or((Invariant::Recovery, format!("node{node} has flushed no value")))?;
             world.rot(node, place);
             damaged.push(number);
@@ -73,11 +72,10 @@ pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Re
     // Overwrite the neighbouring values, so that garbage collection encounters the corrupt ones.
     let overwrites = cold.clone().chain(cold).map(|number| load.put(number, VALUE_BYTES));
     load.steady(overwrites, WRITE_INTERVAL_MIN).await;
-    read_everywhere(load, damaged.iter().copied()).await?;
-    verification::wait_until_sound(world, HEALS_WITHIN).await.map_err(|why| (Invariant::Recovery, why))?;
-    let is_repaired = |node, number| world.disk(node).find(VALUES, Load::marker(number).as_bytes()).is_some();
+    load.read_everywhere(damaged.clone()).await?;
+    load.verify(HEALS_WITHIN).await?;
     let unread = damaged.chunks(3).zip(first..).map(|(numbers, node)| (node % nodes, numbers[2]));
-    match unread.into_iter().find(|(node, number)| !is_repaired(*node, *number)) {
+    match unread.into_iter().find(|(node, number)| load.place(*node, *number).is_none()) {
         Some((node, number)) => Err((Invariant::Recovery, format!("node{node} has no sound {}", Load::marker(number)))),
         None => Ok(()),
     }
@@ -87,7 +85,7 @@ pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Re
 pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
     let (world, all) = (&load.world, load.world.knobs().nodes);
     let mut rng = seeded_rng(world.knobs().seed, "power cuts in refills");
-    write(load, 0..COLD_VALUES).await?;
+    load.write(0..COLD_VALUES, VALUE_BYTES).await?;
     let nodes: Vec<_> = (first..first + count).map(|node| node % all).collect();
     let is_over = SignalSender::new();
     for &node in &nodes {
@@ -109,16 +107,16 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
         }
     }
     let limit = HEALS_WITHIN * 2 * count as u32;
-    let is_sound = verification::wait_until_sound(world, limit).await;
+    let is_sound = load.verify(limit).await;
     is_over.raise();
     for (node, arm, supervisor) in supervisors {
         arm.abort();
         end_power_cuts(world, node, supervisor).await;
     }
-    is_sound.map_err(|why| (Invariant::Recovery, why))?;
+    is_sound?;
     let until = world.now() + HEALS_WITHIN;
     probe::wait_until_fully_replicated(world, until).await.map_err(|why| (Invariant::Recovery, why))?;
-    read_everywhere(load, (0..COLD_VALUES).step_by(8)).await?;
+    load.read_everywhere((0..COLD_VALUES).step_by(8)).await?;
     let has_old_files = |node: &&usize| world.disk(**node).content("damaged-1.store.redb").is_some();
     let are_removed = || async { nodes.iter().find(has_old_files).map_or(Ok(()), Err) };
     let removed = retry(world, until + HEALS_WITHIN, GRACE / 10, are_removed).await;
@@ -170,17 +168,17 @@ pub(super) async fn rewrite(load: &Load, node: usize) -> Result<(), Broken> {
         load.insist(Call::new("PUT", format!("/kv/{}", encoded(&key(number))), "")).await?;
     }
     // A scrub forces the WAL to be flushed.
-    verification::wait_until_sound(world, HEALS_WITHIN).await.map_err(|why| (Invariant::Recovery, why))?;
+    load.verify(HEALS_WITHIN).await?;
     let place = disk.find(STORE, key(0).as_bytes()).ok_or((Invariant::Recovery, "it has flushed no key".into()))?;
     let bytes = || disk.content(STORE)?.get(place.start as usize..place.end as usize).map(<[u8]>::to_vec);
     disk.fill_up(world.knobs().disk_reserve() / 4 * 3);
     world.spoil_running(node, STORE, place.clone());
     let wrong = bytes();
-    if verification::wait_until_sound(world, GRACE).await.is_ok() && bytes() == wrong {
+    if load.verify(GRACE).await.is_ok() && bytes() == wrong {
         return Err((Invariant::Recovery, "a verification passes while the disk still has that page".into()));
     }
     disk.restore_capacity();
-    verification::wait_until_sound(world, HEALS_WITHIN * 2).await.map_err(|why| (Invariant::Recovery, why))?;
+    load.verify(HEALS_WITHIN * 2).await?;
     if bytes() == wrong { Err((Invariant::Recovery, "the disk keeps that page".into())) } else { Ok(()) }
 }
 
@@ -218,23 +216,4 @@ async fn end_power_cuts(world: &World, node: usize, supervisor: JoinHandle<()>) 
     world.disk(node).disarm();
     sleep(GLANCE * 20).await;
     supervisor.abort();
-}
-
-/// Reads each of these values through each node. Fails without retrying at the first response that does not have the
-/// right value.
-pub(super) async fn read_everywhere(load: &Load, numbers: impl Iterator<Item = u64>) -> Result<(), Broken> {
-    let world = &load.world;
-    for (number, node) in numbers.flat_map(|number| (0..world.knobs().nodes).map(move |node| (number, node))) {
-        let call = load.get(number);
-        let called = call.to(world, node).await;
-        if called.status() == Some(200) && called.text() == Load::value(number, VALUE_BYTES) {
-            continue;
-        }
-        let why = match world.state(node) {
-            State::Up => format!("node{node} answers {call} with {called}"),
-            _ => format!("node{node} has exited"),
-        };
-        return Err((if called.is_undecided() { Invariant::Recovery } else { Invariant::Durable }, why));
-    }
-    Ok(())
 }

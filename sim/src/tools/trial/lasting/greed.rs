@@ -9,9 +9,9 @@ use madsim::time::sleep;
 use super::{
     Broken,
     load::{Load, Sample},
-    service::{SLOWDOWN_MAX, demand_all_done, p90},
+    service::{demand_all_done, demand_latency},
 };
-use crate::{check::Invariant, cluster::call::Call, show};
+use crate::{check::Invariant, cluster::call::Call};
 
 const KEYS: u64 = 600;
 const VALUE_BYTES: u64 = 20;
@@ -27,16 +27,8 @@ pub(super) async fn demand_fairness(load: &Load, clients: usize) -> Result<(), B
     let filled = load.steady((0..KEYS).map(|number| load.put(number, VALUE_BYTES)), Duration::from_millis(2)).await;
     demand_all_done(&filled, "before that")?;
     (0..world.knobs().nodes).for_each(|node| world.cpu(node).set_slowdown(CPU_SLOWDOWN));
-    let usual = p90(&write_beside(load, FEW).await?);
-    let slow = p90(&write_beside(load, clients).await?);
-    if slow > usual * SLOWDOWN_MAX {
-        let (slow, usual) = (show::time(slow), show::time(usual));
-        return Err((
-            Invariant::Service,
-            format!("the p90 of small writes is {slow}, and {usual} beside {FEW} clients"),
-        ));
-    }
-    Ok(())
+    let usual = write_beside(load, FEW).await?;
+    demand_latency(&write_beside(load, clients).await?, &usual, &format!("compared with {FEW} of them"))
 }
 
 /// Measures small writes while `clients` clients scan. Scans may be rejected, but at least one must be served.

@@ -8,16 +8,13 @@ use serde_json::json;
 
 use super::{
     Broken,
-    damage::{COLD_VALUES, read_everywhere, refill, spoil_page},
-    load::Load,
+    damage::{COLD_VALUES, refill, spoil_page},
+    load::{Load, VALUE_BYTES},
     loss::{delete_lost, destroy},
-    recovery::{GRACE, write},
+    recovery::GRACE,
 };
 use crate::{
-    check::{
-        Invariant,
-        sums::{STORE, VALUES},
-    },
+    check::{Invariant, sums::STORE},
     cluster::{
         Cluster,
         call::{Call, elements},
@@ -41,7 +38,7 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
         world.disk(keeper).fill_up(world.knobs().disk_reserve() / 4);
         sleep(GRACE).await;
     }
-    write(load, 0..COLD_VALUES).await?;
+    load.write(0..COLD_VALUES, VALUE_BYTES).await?;
     let number = seeded_rng(world.knobs().seed, "last copy").below(COLD_VALUES / 4);
     let store = store_of(world, keeper).await.ok_or((Invariant::Converged, format!("node{keeper} has no store")))?;
     if harm != Keeper::SetAside {
@@ -71,7 +68,7 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
         Keeper::SetAside => outlast_damage(load, keeper, number).await?,
     }
     demand_whole(world).await?;
-    read_everywhere(load, [number].into_iter()).await
+    load.read_everywhere([number]).await
 }
 
 /// Repeatedly tells `node` to delete the keys of lost values, as an administrator might, while a client reads the value
@@ -140,10 +137,10 @@ async fn is_verifying(world: &World, node: usize) -> bool {
 /// repairs them, because nothing else can notice.
 pub(super) async fn scrub(load: &Load, node: usize) -> Result<(), Broken> {
     let world = &load.world;
-    write(load, 0..COLD_VALUES).await?;
+    load.write(0..COLD_VALUES, VALUE_BYTES).await?;
     // The second round can only be found by a later pass of the scrub.
     for _ in 0..2 {
-        let place = |number| world.disk(node).find(VALUES, Load::marker(number).as_bytes());
+        let place = |number| load.place(node, number);
         (0..world.knobs().keys as u64).filter_map(place).for_each(|place| world.rot(node, place));
         let unrepaired = |(node, key)| Err(format!("no scrub repairs {key} on node{node}"));
         if !probe::eventually(world, async || verification::damaged_value(world).map_or(Ok(()), unrepaired)).await {
@@ -180,7 +177,7 @@ async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(),
         }
         Err(format!("a replica on node{node} lacks a row, and is not rebuilt"))
     });
-    if is_rebuilt.await { read_everywhere(load, [number].into_iter()).await } else { Ok(()) }
+    if is_rebuilt.await { load.read_everywhere([number]).await } else { Ok(()) }
 }
 
 fn delete_at_rest(world: &World, node: usize, key: String) -> Result<(), EngineError> {

@@ -1,6 +1,6 @@
 //! The client load during a lasting fault. Requests go through the healthy nodes, to dedicated keys in every shard.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use futures_util::future::join_all;
 use madsim::time::sleep;
@@ -11,12 +11,13 @@ use matrixkv::{
 
 use super::Broken;
 use crate::{
-    check::Invariant,
+    check::{Invariant, sums::VALUES},
     cluster::{
         Cluster,
         call::{Call, Called, encoded},
+        verification,
     },
-    world::World,
+    world::{State, World},
 };
 
 /// Size of the values that fill a disk or saturate a link.
@@ -78,6 +79,11 @@ impl Load {
         format!("<lasting {number}>")
     }
 
+    /// Returns where the value with this `number` begins in the file of long values on `node`, if it has been flushed.
+    pub fn place(&self, node: usize, number: u64) -> Option<Range<u64>> {
+        self.world.disk(node).find(VALUES, Self::marker(number).as_bytes())
+    }
+
     pub fn put(&self, number: u64, bytes: u64) -> Call {
         Call::new("PUT", self.path(number), Self::value(number, bytes))
     }
@@ -120,6 +126,43 @@ impl Load {
             sleep(RETRY_AFTER).await;
         }
         Ok(())
+    }
+
+    /// Writes values of `bytes` bytes to the keys with these `numbers`, one after the other.
+    pub async fn write(&self, numbers: impl Iterator<Item = u64>, bytes: u64) -> Result<(), Broken> {
+        for number in numbers {
+            self.insist(self.put(number, bytes)).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads each of these long values through each node, and fails at the first response that lacks the value.
+    pub async fn read_everywhere(&self, numbers: impl IntoIterator<Item = u64>) -> Result<(), Broken> {
+        for number in numbers {
+            self.demand_value(number, Some(&Self::value(number, VALUE_BYTES))).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks without retrying that each node returns `value` for this key, or reports it missing if `value` is `None`.
+    pub async fn demand_value(&self, number: u64, value: Option<&str>) -> Result<(), Broken> {
+        let (world, call) = (&self.world, self.get(number));
+        for node in 0..world.knobs().nodes {
+            let called = call.to(world, node).await;
+            let why = match (value, called.status()) {
+                (None, Some(404)) => continue,
+                (Some(value), Some(200)) if called.text() == value => continue,
+                _ if world.state(node) == State::Up => format!("node{node} answers {call} with {called}"),
+                _ => format!("node{node} has exited"),
+            };
+            return Err((if called.is_undecided() { Invariant::Recovery } else { Invariant::Durable }, why));
+        }
+        Ok(())
+    }
+
+    /// Repeats verification until it finds no corruption, for at most `limit`.
+    pub async fn verify(&self, limit: Duration) -> Result<(), Broken> {
+        verification::wait_until_sound(&self.world, limit).await.map_err(|why| (Invariant::Recovery, why))
     }
 
     /// Sends one request every `interval`, without waiting for earlier responses.

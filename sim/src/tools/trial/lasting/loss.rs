@@ -9,16 +9,13 @@ use serde_json::json;
 
 use super::{
     Broken,
-    damage::{COLD_VALUES, read_everywhere},
+    damage::COLD_VALUES,
     load::{Load, VALUE_BYTES},
-    recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN, write},
+    recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN},
 };
 use crate::{
     check::{Invariant, register::Fate, sums::VALUES},
-    cluster::{
-        call::{Call, Called},
-        verification,
-    },
+    cluster::call::{Call, Called},
     env::KillKind,
     knobs::seeded_rng,
     show,
@@ -38,7 +35,7 @@ const BACKLOG_VALUES: usize = 16;
 /// is detected.
 pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(), Broken> {
     let world = &load.world;
-    write(load, 0..COLD_VALUES + world.knobs().keys as u64).await?;
+    load.write(0..COLD_VALUES + world.knobs().keys as u64, VALUE_BYTES).await?;
     // Choose among the older values, which have been flushed.
     let from = seeded_rng(world.knobs().seed, "lost values").below(COLD_VALUES / 4);
     // The last two are in one shard.
@@ -47,7 +44,7 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
     lost.into_iter().try_for_each(|number| destroy(world, number, nodes(world)))?;
 
     demand_named(load, read).await?;
-    read_everywhere(load, others()).await?;
+    load.read_everywhere(others()).await?;
     // If shards split by themselves, one may already begin at that key.
     if !world.knobs().splits() {
         demand_no_split(load, read).await?;
@@ -57,7 +54,7 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
     demand_named(load, read).await?;
     load.insist(load.put(read, VALUE_BYTES)).await?;
     load.insist(load.delete(deleted)).await?;
-    demand_deleted(load, deleted, None).await?;
+    load.demand_value(deleted, None).await?;
 
     let may_be_appended = stalls && append(load, needed).await?;
     // Tell the model only at this point, so that until here it checks that each replica finds the row that its last
@@ -68,10 +65,10 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
         resume_stopped_shard(load, needed).await?;
     }
     follow_status(load, [unread, needed]).await?;
-    verification::wait_until_sound(world, HEALS_WITHIN).await.map_err(|why| (Invariant::Recovery, why))?;
-    read_everywhere(load, others().chain([read])).await?;
-    demand_deleted(load, unread, None).await?;
-    demand_deleted(load, needed, is_appended.then_some(SUFFIX)).await?;
+    load.verify(HEALS_WITHIN).await?;
+    load.read_everywhere(others().chain([read])).await?;
+    load.demand_value(unread, None).await?;
+    load.demand_value(needed, is_appended.then_some(SUFFIX)).await?;
     load.insist(load.put(unread, VALUE_BYTES)).await?;
     world.record().count("lost values that were given up", 1);
     Ok(())
@@ -126,22 +123,6 @@ async fn demand_no_split(load: &Load, number: u64) -> Result<(), Broken> {
         true => Err((Invariant::Recovery, format!("{} is done beside a lost value", sample.call))),
         false => Ok(()),
     }
-}
-
-/// Checks that each node reports the key as missing, or returns the value that was `written` after its deletion.
-async fn demand_deleted(load: &Load, number: u64, written: Option<&str>) -> Result<(), Broken> {
-    let (world, call) = (&load.world, load.get(number));
-    for node in nodes(world) {
-        let called = call.to(world, node).await;
-        let is_right = match written {
-            Some(value) => called.status() == Some(200) && called.text() == value,
-            None => called.status() == Some(404),
-        };
-        if !is_right {
-            return Err((Invariant::Recovery, format!("after its deletion node{node} answers {call} with {called}")));
-        }
-    }
-    Ok(())
 }
 
 /// Appends to a value whose corruption no request has revealed yet. Returns false if the append is rejected, which can

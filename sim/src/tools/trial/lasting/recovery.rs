@@ -41,7 +41,7 @@ pub(super) const HEALS_WITHIN: Duration = Duration::from_secs(60);
 pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_bytes: u64) -> Result<(), Broken> {
     let (world, missed) = (&load.world, missed_bytes.div_ceil(VALUE_BYTES));
     world.kill(node, KillKind::Process).await;
-    write(load, 0..missed).await?;
+    load.write(0..missed, VALUE_BYTES).await?;
     world.net().set_bandwidth(node, Some(rate));
     let sent_before = world.net().bytes_sent_to(node);
     world.restart(node);
@@ -113,13 +113,6 @@ async fn lag_despite_remedy(load: &Load, node: usize, limit: Duration) -> Option
         Err(why) => why,
     };
     Some(format!("{lag}; {advice}"))
-}
-
-pub(super) async fn write(load: &Load, numbers: std::ops::Range<u64>) -> Result<(), Broken> {
-    for number in numbers {
-        load.insist(load.put(number, VALUE_BYTES)).await?;
-    }
-    Ok(())
 }
 
 /// Waits until `obstacle` returns `None`. Returns its last result if `limit` elapses first.

@@ -27,7 +27,7 @@ const ADAPTING: Duration = Duration::from_secs(30);
 const JUDGED: Duration = Duration::from_secs(10);
 
 /// Maximum ratio of the p90 latency during the fault to the baseline p90.
-pub(super) const SLOWDOWN_MAX: u32 = 5;
+const SLOWDOWN_MAX: u32 = 5;
 
 /// Number of election timeouts within which a request must finish after a leader has frozen. An election begins within
 /// two.
@@ -36,13 +36,6 @@ const FAILOVER_TIMEOUTS: u32 = 3;
 /// Longest round trip at which a consistent scan is checked. The scan needs at least six round trips, which must fit
 /// within its deadline.
 const CUT_ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
-
-async fn write_keys(load: &Load) -> Result<(), Broken> {
-    for number in 0..load.world.knobs().keys as u64 {
-        load.insist(load.put(number, VALUE_BYTES)).await?;
-    }
-    Ok(())
-}
 
 /// Alternately writes and reads each key through each healthy node, for the duration `time`.
 async fn requests_for(load: &Load, time: Duration) -> Vec<Sample> {
@@ -82,7 +75,7 @@ pub(super) async fn demand_rehabilitation(load: &Load) {
 /// Slows all links down at once, and checks that every request succeeds and no leader moves.
 pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> Result<(), Broken> {
     let (world, nodes) = (&load.world, load.world.knobs().nodes);
-    write_keys(load).await?;
+    load.write(0..load.world.knobs().keys as u64, VALUE_BYTES).await?;
     // Let Prophet finish balancing the leaders.
     requests_for(load, CALM).await;
     let leaders = || Vec::from_iter(world.model().leaders().into_iter().map(|(shard, by)| (shard, by.node)));
@@ -104,7 +97,7 @@ pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> 
 /// writes that it may have received.
 pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<(), Broken> {
     let (world, limit) = (&load.world, load.world.knobs().election_timeout() * FAILOVER_TIMEOUTS);
-    write_keys(load).await?;
+    load.write(0..load.world.knobs().keys as u64, VALUE_BYTES).await?;
     world.pause(node);
     let samples = requests_for(load, limit).await;
     let is_wrong = |sample: &&Sample| {
@@ -119,22 +112,27 @@ pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<()
 
 /// Calls `inject`, and checks that requests then succeed with a latency close to the one before.
 pub(super) async fn demand(load: &Load, inject: impl FnOnce()) -> Result<(), Broken> {
-    write_keys(load).await?;
-    let calm = p90(&requests_for(load, CALM).await);
+    load.write(0..load.world.knobs().keys as u64, VALUE_BYTES).await?;
+    let calm = requests_for(load, CALM).await;
     inject();
     requests_for(load, ADAPTING).await;
     let samples = requests_for(load, JUDGED).await;
-    let later = show::time(ADAPTING);
-    demand_all_done(&samples, &format!("{later} later"))?;
-    let slow = p90(&samples);
-    if slow > calm * SLOWDOWN_MAX {
-        let (slow, calm) = (show::time(slow), show::time(calm));
-        return Err((Invariant::Service, format!("{later} later the p90 through sound nodes is {slow}, not {calm}")));
+    let later = format!("{} later", show::time(ADAPTING));
+    demand_all_done(&samples, &later)?;
+    demand_latency(&samples, &calm, &later)
+}
+
+/// Checks that the p90 latency of `samples` is close to that of the `baseline`.
+pub(super) fn demand_latency(samples: &[Sample], baseline: &[Sample], when: &str) -> Result<(), Broken> {
+    let (slow, usual) = (p90(samples), p90(baseline));
+    if slow > usual * SLOWDOWN_MAX {
+        let (slow, usual) = (show::time(slow), show::time(usual));
+        return Err((Invariant::Service, format!("{when} the p90 through sound nodes is {slow}, not {usual}")));
     }
     Ok(())
 }
 
-pub(super) fn p90(samples: &[Sample]) -> Duration {
+fn p90(samples: &[Sample]) -> Duration {
     let mut times: Vec<_> = samples.iter().map(|sample| sample.took).collect();
     times.sort_unstable();
     times[times.len() * 9 / 10]
