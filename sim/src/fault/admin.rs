@@ -17,7 +17,7 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, skip};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, skip, variant};
 use crate::{
     cluster::{Cluster, PATIENCE, call::Call, probe},
     knobs::Knobs,
@@ -65,6 +65,12 @@ pub(super) fn command(command: Admin) -> Call {
     Call::post("/operators", json!(command))
 }
 
+/// Returns the request that removes the replica of `shard` on `store`, and tells the model that the shard may shrink.
+pub(crate) fn remove_replica(world: &World, shard: ShardId, store: u64) -> Call {
+    world.intend(|intents| intents.may_shrink.insert(shard));
+    command(Admin::RemoveReplica { shard: shard.0, store })
+}
+
 /// Sends a command, and retries a few times while the response is 503. Returns whether the command succeeded.
 pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: String) -> bool {
     for _ in 0..NOT_NOW_MAX {
@@ -79,8 +85,18 @@ pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: S
 
 /// Requests a split at `key`. Returns whether it succeeded.
 pub(crate) async fn split(world: &impl Cluster, number: u64, key: &str) -> bool {
-    let command = world.record().observer.intend(|intents| intents.boundaries.begin(key, true, world.now()));
-    let is_done = post(world, number, "/split", json!({ "key": key }).to_string()).await;
+    change_boundary(world, number, key, true).await
+}
+
+/// Requests a merge of the shard that begins at `key` into its left neighbour. Returns whether it succeeded.
+pub(crate) async fn merge(world: &impl Cluster, number: u64, key: &str) -> bool {
+    change_boundary(world, number, key, false).await
+}
+
+async fn change_boundary(world: &impl Cluster, number: u64, key: &str, is_split: bool) -> bool {
+    let command = world.record().observer.intend(|intents| intents.boundaries.begin(key, is_split, world.now()));
+    let path = if is_split { "/split" } else { "/merge" };
+    let is_done = post(world, number, path, json!({ "key": key }).to_string()).await;
     if is_done {
         world.record().observer.intend(|intents| intents.boundaries.done(key, command, world.now()));
     }
@@ -144,10 +160,6 @@ pub enum MoveKind {
     Remove,
 }
 
-impl MoveKind {
-    const ALL: &[MoveKind] = <Self as strum::VariantArray>::VARIANTS;
-}
-
 /// Transfers a shard's leadership, or adds or removes a replica.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -169,8 +181,7 @@ impl FaultType for Move {
     }
 
     fn draw(name: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let nth = Self::NAMES.iter().position(|known| *known == name).expect("the name is one of NAMES");
-        Move { what: MoveKind::ALL[nth], group: rng.below(64), node: draw_node(knobs, rng) }
+        Move { what: variant(Self::NAMES, name), group: rng.below(64), node: draw_node(knobs, rng) }
     }
 
     fn words(&self) -> String {

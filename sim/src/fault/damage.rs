@@ -81,16 +81,17 @@ impl FaultType for Damage {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let node = kill_when_fully_replicated(world, self.node).await.ok_or(skip::NEVER_WHOLE)?;
-        let injected = match at_rest(world, node, self.group, self.what) {
-            Ok(Some(shard)) => {
-                site.report(Duration::ZERO, &format!("{} of {shard} on node{node}", self.what));
-                Ok(())
-            }
-            Ok(None) => Err("its node has no such row"),
-            Err(error) => sound(node, &error),
-        };
+        let shard = edit_at_rest(world, node, |batch| {
+            let shards = initialised(batch.view())?;
+            let shard = self.group.checked_rem(shards.len() as u64).map(|index| shards[index as usize]);
+            let shard = shard.filter(|shard| world.intend(|intents| intents.damage.add_replica(node, *shard)));
+            shard.map(|shard| write(shard, self.what, batch).map(|()| shard)).transpose()
+        });
+        if let Some(shard) = shard {
+            site.report(Duration::ZERO, &format!("{} of {shard} on node{node}", self.what));
+        }
         world.restart(node);
-        injected
+        shard.map(drop).ok_or("its node has no such row")
     }
 }
 
@@ -224,25 +225,24 @@ async fn has_all(world: &World) -> bool {
     seems_so() && probe::is_fully_replicated(world).await.is_ok() && seems_so()
 }
 
-/// Corrupts a replica on the disk of the stopped `node`. Returns its shard, or `None` if there is nothing to corrupt.
-fn at_rest(world: &World, node: usize, group: u64, what: Broken) -> Result<Option<ShardId>, EngineError> {
+/// Lets `edit` change rows of the stopped `node`. The engine commits the changes, so all checksums stay valid.
+pub(crate) fn edit_at_rest<T>(
+    world: &World,
+    node: usize,
+    edit: impl FnOnce(&mut Batch) -> Result<T, EngineError>,
+) -> T {
     let disk = world.disk(node);
     disk.revive();
-    let engine = Engine::open(&disk.mount(), Path::new(STORE))?;
-    let view = engine.view();
-    let shards = initialised(&view)?;
-    let Some(shard) = group.checked_rem(shards.len() as u64).map(|index| shards[index as usize]) else {
-        return Ok(None);
-    };
-    if !world.intend(|intents| intents.damage.add_replica(node, shard)) {
-        return Ok(None);
-    }
-    let mut batch = Batch::new(view);
-    write(shard, what, &mut batch)?;
-    engine.commit(batch)?;
-    drop(engine);
+    let edited = Engine::open(&disk.mount(), Path::new(STORE)).and_then(|engine| {
+        let mut batch = Batch::new(engine.view());
+        let result = edit(&mut batch)?;
+        if !batch.is_empty() {
+            engine.commit(batch)?;
+        }
+        Ok(result)
+    });
     disk.fence();
-    Ok(Some(shard))
+    edited.unwrap_or_else(|error| sound(node, &error))
 }
 
 fn initialised(view: &View) -> Result<Vec<ShardId>, EngineError> {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_pair, network::check_pair, pick, skip};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_pair, network::check_pair, pick, skip, variant};
 use crate::{
     env::Policy,
     knobs::{Knobs, Links},
@@ -27,8 +27,6 @@ pub enum Worse {
 }
 
 impl Worse {
-    const ALL: &[Worse] = <Self as strum::VariantArray>::VARIANTS;
-
     fn draw(self, base: Links, rng: &mut Rng) -> Links {
         let percent = |rng: &mut Rng, low, high| rng.between(low, high) as f64 / 100.0;
         match self {
@@ -66,8 +64,7 @@ impl FaultType for BadLinks {
     }
 
     fn draw(name: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let nth = Self::NAMES.iter().position(|known| *known == name).expect("the name is one of NAMES");
-        let kind = Worse::ALL[nth];
+        let kind: Worse = variant(Self::NAMES, name);
         BadLinks { kind, links: kind.draw(knobs.links, rng), lasts }
     }
 
@@ -110,7 +107,7 @@ impl FaultType for BadLink {
     const NAMES: &'static [&'static str] = &["bad-link"];
 
     fn draw(_: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let links = pick(rng, Worse::ALL).draw(knobs.links, rng);
+        let links = pick(rng, <Worse as strum::VariantArray>::VARIANTS).draw(knobs.links, rng);
         let (from, to) = draw_pair(knobs, rng);
         BadLink { from, to, links, lasts }
     }

@@ -5,11 +5,10 @@ use std::time::Duration;
 use futures_util::future::join;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::{
     Breakable, Drawn, FaultType, Injected, Pause, Site,
-    admin::{local_shards, post, running_node, split},
+    admin::{local_shards, merge, running_node, split},
     disaster::is_boundary_of_witness,
     draw_node, draw_span, skip,
 };
@@ -24,16 +23,6 @@ async fn choose_boundary(cluster: &impl Cluster, number: u64) -> Option<String> 
     let starts = shards.all().iter().map(|shard| shard.range.start.as_str());
     let boundaries: Vec<_> = starts.filter(|key| !key.is_empty() && !is_boundary_of_witness(key)).collect();
     Some(boundaries[number.checked_rem(boundaries.len() as u64)? as usize].to_owned())
-}
-
-/// Requests a merge of the shard that begins at `key` into its left neighbour. Returns whether it succeeded.
-pub(crate) async fn merge(cluster: &impl Cluster, number: u64, key: &str) -> bool {
-    let command = cluster.record().observer.intend(|intents| intents.boundaries.begin(key, false, cluster.now()));
-    let is_done = post(cluster, number, "/merge", json!({ "key": key }).to_string()).await;
-    if is_done {
-        cluster.record().observer.intend(|intents| intents.boundaries.done(key, command, cluster.now()));
-    }
-    is_done
 }
 
 /// Requests a merge like `merge`, and checks that an acknowledged merge was really committed.

@@ -71,11 +71,11 @@ pub use self::{
     upkeep::Upkeep,
 };
 pub(crate) use self::{
-    admin::{split, store_of},
+    admin::{merge, remove_replica, split, store_of},
+    damage::edit_at_rest,
     disaster::witness_keys,
     fields::NODE_FIELDS,
     links::check_links,
-    merge::merge,
     moment::draw_soon,
     network::heal_links,
 };
@@ -192,6 +192,11 @@ impl Drawn {
         let node = if aims_at_leaders && rng.chance(0.5) { leader } else { node };
         Drawn { node, leader, down: draw_span(rng, 100, 6000), lasts: draw_span(rng, 300, 8000) }
     }
+}
+
+/// Returns the variant that has the same position in its enum as `name` has in `names`.
+fn variant<T: strum::VariantArray + Copy>(names: &[&str], name: &str) -> T {
+    T::VARIANTS[names.iter().position(|known| *known == name).expect("the name is one of NAMES")]
 }
 
 fn draw_node(knobs: &Knobs, rng: &mut Rng) -> usize {

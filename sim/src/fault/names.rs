@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Injected, Site, draw_lasting, pick, running};
+use super::{Drawn, FaultType, Injected, Site, draw_lasting, pick, running, variant};
 use crate::{
     cluster::Cluster,
     env::{KillKind, NameTrouble},
@@ -55,8 +55,7 @@ impl FaultType for BadNames {
 
     /// Draws at least two consecutive nodes, and all nodes in half of the faults.
     fn draw(name: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let nth = Self::NAMES.iter().position(|known| *known == name).expect("the name is one of NAMES");
-        let kind = <NamesDo as strum::VariantArray>::VARIANTS[nth];
+        let kind = variant(Self::NAMES, name);
         let all = knobs.nodes as u64;
         let (first, count) = (rng.below(all), if rng.chance(0.5) { all } else { rng.between(2, all) });
         let nodes = (first..first + count).map(|node| (node % all) as usize).collect();

@@ -9,11 +9,11 @@ use matrixkv::{
     types::{Rng, StoreId},
 };
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{
     Drawn, FaultType, Injected, Site,
-    admin::{command, store_of},
+    admin::{command, remove_replica, store_of},
     damage::wait_for_all_voters,
     draw_node,
     procedure::{LASTS, Procedure},
@@ -86,12 +86,10 @@ impl FaultType for RemoveVoter {
             world.end(dead, KillKind::Process);
             let incarnation = world.incarnation(dead);
             world.sleep(world.knobs().election_timeout() * MISSED_AFTER).await;
-            world.intend(|intents| intents.may_shrink.insert(shard.id));
-            let order = json!({ "command": "remove-replica", "shard": shard.id.0, "store": leaving.0 });
-            procedure.send(&Call::post("/operators", order)).await;
+            procedure.send(&remove_replica(&world, shard.id, leaving.0)).await;
             world.sleep(ORDER_WATCHED).await;
             let is_still_dead = world.incarnation(dead) == incarnation && world.state(dead) == State::Down;
-            let now = world.model().shards.descriptors().into_iter().find(|now| now.id == shard.id);
+            let now = world.model().shards.newest(shard.id).cloned();
             if is_still_dead && now.is_some_and(|now| now.voters().count() == 2 && now.peer_on(store).is_some()) {
                 world.misleads(format!(
                     "{} is left with two voters, and that on node{dead} has long been dead",

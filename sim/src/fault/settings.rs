@@ -64,6 +64,11 @@ pub struct Configure {
 }
 
 impl Configure {
+    /// Returns a change that the cluster must accept.
+    pub(crate) fn set(key: &str, value: &str) -> Self {
+        Configure { key: key.into(), value: value.into(), is_invalid: false }
+    }
+
     /// Returns the new number of replicas, if this is a valid change of `max-replicas`.
     pub fn replicas(&self) -> Option<usize> {
         self.value.parse().ok().filter(|_| self.key.ends_with(REPLICAS) && !self.is_invalid)

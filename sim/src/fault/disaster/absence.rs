@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{client::token_hash_hex, types::ShardId};
+use matrixkv::{api::operators::Admin, client::token_hash_hex, types::ShardId};
 use serde_json::json;
 
 use super::{AGAIN, BOUNDS, Disaster, GLANCE, PATIENCE};
@@ -12,7 +12,11 @@ use crate::{
     check::Invariant,
     cluster::{Cluster, call::Call, wait_until},
     env::KillKind,
-    fault::{Configure, admin::store_of, procedure::Procedure},
+    fault::{
+        Configure,
+        admin::{command, store_of},
+        procedure::Procedure,
+    },
     show,
     world::State,
 };
@@ -139,8 +143,7 @@ impl Disaster {
         while !self.find_store(other).await && world.now() < until {
             world.sleep(AGAIN).await;
         }
-        let setting = Configure { key: "max-pending-peer-count".into(), value: "24".into(), is_invalid: false };
-        setting.send(&world, other as u64).await;
+        Configure::set("max-pending-peer-count", "24").send(&world, other as u64).await;
         let removal = Call::post("/users", json!({ "command": "remove", "name": LEAVER }));
         let has_refused = world.knobs().has_users
             && removal.to(&world, other).await.status() == Some(200)
@@ -161,8 +164,7 @@ impl Disaster {
             let mut shards = world.model().shards.descriptors();
             shards.retain(|shard| !self.is_kept(shard, &absence.lost));
             for shard in shards.iter().take_while(|_| world.now() < until) {
-                let command = json!({ "command": "add-replica", "shard": shard.id.0, "store": self.stores[other] });
-                Call::post("/operators", command).to(&world, other).await;
+                command(Admin::AddReplica { shard: shard.id.0, store: self.stores[other] }).to(&world, other).await;
             }
             let is_moment = || {
                 let are_up = absence.lost.iter().all(|node| world.state(*node) == State::Up);

@@ -7,7 +7,7 @@ use madsim::task::spawn;
 use matrixkv::types::Shard;
 
 use super::{Disaster, Loss, PATIENCE, is_boundary_of_witness};
-use crate::{cluster::Cluster, fault::merge::merge};
+use crate::{cluster::Cluster, fault::merge};
 
 /// How often to poll for a merge in progress.
 const GLANCE: Duration = Duration::from_micros(500);

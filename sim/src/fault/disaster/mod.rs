@@ -16,6 +16,7 @@ use std::{path::Path, time::Duration};
 
 use futures_util::future::join;
 use matrixkv::{
+    api::operators::Admin,
     env::Disk,
     types::{KeyRange, Rng, Shard, ShardId},
 };
@@ -25,7 +26,7 @@ use serde_json::json;
 use self::{absence::AWAY, administrator::Administrator};
 use super::{
     Drawn, FaultType, Injected, Site,
-    admin::store_of,
+    admin::{command, store_of},
     procedure::{LASTS, Procedure},
 };
 use crate::{
@@ -333,8 +334,7 @@ impl Disaster {
         let mut shards = self.world.model().shards.descriptors();
         shards.retain(|shard| !is_witness(shard) && self.voters(shard).iter().all(|node| lost.contains(node)));
         for shard in shards {
-            let command = json!({ "command": "add-replica", "shard": shard.id.0, "store": self.stores[left] });
-            Call::post("/operators", command).to(&self.world, left).await;
+            command(Admin::AddReplica { shard: shard.id.0, store: self.stores[left] }).to(&self.world, left).await;
         }
     }
 

@@ -27,8 +27,7 @@ impl Disaster {
     /// Stops Prophet's scheduler from moving the halves on its own.
     pub(super) async fn prepare_parting(&self, pick: usize) {
         if self.parts_halves(pick) {
-            let (key, value) = ("resource-schedule-limit".into(), "0".into());
-            Configure { key, value, is_invalid: false }.send(&self.world, pick as u64).await;
+            Configure::set("resource-schedule-limit", "0").send(&self.world, pick as u64).await;
         }
     }
 

@@ -115,8 +115,7 @@ pub(crate) async fn shorten_down_time(world: &World) {
     }
     let held_down = || world.model().tally.stores_down;
     let before = held_down();
-    let change = Configure { key: "max-container-down-time".into(), value: "2s".into(), is_invalid: false };
-    change.send(world, world.knobs().seed).await;
+    Configure::set("max-container-down-time", "2s").send(world, world.knobs().seed).await;
     sleep(world.knobs().store_heartbeat + AGAIN).await;
     if held_down() > before {
         world.misleads("a shorter down-time makes a healthy store Down".into());

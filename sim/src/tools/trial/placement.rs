@@ -120,8 +120,7 @@ impl PlacementChecker<'_> {
             }
             PlacementChange::Drain => {
                 // With this limit, the best store for a replica is usually busy with another replica.
-                let key = "max-pending-peer-count".into();
-                Configure { key, value: "1".into(), is_invalid: false }.send(world, 0).await;
+                Configure::set("max-pending-peer-count", "1").send(world, 0).await;
                 self.follow([(chosen, Condition::Drained)], command(world, "drain", chosen)).await?;
                 self.follow([], command(world, "undrain", chosen)).await
             }

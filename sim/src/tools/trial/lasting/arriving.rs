@@ -4,7 +4,6 @@
 use std::{num::NonZeroU64, time::Duration};
 
 use madsim::time::sleep;
-use serde_json::json;
 
 use super::{
     Broken,
@@ -15,9 +14,9 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    cluster::{Cluster, call::Call, verification, wait_until},
+    cluster::{Cluster, verification, wait_until},
     env::KillKind,
-    fault::store_of,
+    fault::{remove_replica, store_of},
     world::World,
 };
 
@@ -42,9 +41,7 @@ pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
     world.kill(node, KillKind::Process).await;
     load.write(numbers, VALUE_BYTES).await?;
     let shard = load.shard_of(first);
-    world.intend(|intents| intents.may_shrink.insert(shard));
-    load.insist(Call::post("/operators", json!({ "command": "remove-replica", "shard": shard.0, "store": store })))
-        .await?;
+    load.insist(remove_replica(world, shard, store)).await?;
     sleep(GRACE).await;
     world.net().set_bandwidth(node, BANDWIDTH);
     world.restart(node);

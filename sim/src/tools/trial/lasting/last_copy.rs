@@ -1,9 +1,9 @@
 //! Checks for corruption that leaves only one intact copy, or that no request and no verification encounters.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use madsim::time::sleep;
-use matrixkv::engine::{Batch, Engine, EngineError, Table};
+use matrixkv::engine::Table;
 use serde_json::json;
 
 use super::{
@@ -14,14 +14,14 @@ use super::{
     recovery::GRACE,
 };
 use crate::{
-    check::{Invariant, sums::STORE},
+    check::Invariant,
     cluster::{
         Cluster,
         call::{Call, elements},
         probe, verification, wait_until,
     },
     env::KillKind,
-    fault::store_of,
+    fault::{edit_at_rest, remove_replica, store_of},
     knobs::{Keeper, Knobs, seeded_rng},
     world::World,
 };
@@ -55,10 +55,7 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
             world.disk(keeper).restore_capacity();
         }
         Keeper::Removed => {
-            let shard = load.shard_of(number);
-            world.intend(|intents| intents.may_shrink.insert(shard));
-            let order = json!({ "command": "remove-replica", "shard": shard.0, "store": store });
-            load.insist(Call::post("/operators", order)).await?;
+            load.insist(remove_replica(world, load.shard_of(number), store)).await?;
             sleep(GRACE).await;
         }
         Keeper::Refilled => {
@@ -165,7 +162,10 @@ async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(),
     world.kill(node, KillKind::Process).await;
     let shard = load.shard_of(number);
     assert!(world.intend(|intents| intents.damage.add_replica(node, shard)), "no other replica is damaged");
-    delete_at_rest(world, node, load.key(number)).expect("the disk was sound");
+    edit_at_rest(world, node, |batch| {
+        batch.delete(Table::Data, load.key(number).into_bytes());
+        Ok(())
+    });
     world.restart(node);
     let is_rebuilt = probe::eventually(world, async || {
         if world.model().intents.damage.replicas.is_empty() {
@@ -178,18 +178,6 @@ async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(),
         Err(format!("a replica on node{node} lacks a row, and is not rebuilt"))
     });
     if is_rebuilt.await { load.read_everywhere([number]).await } else { Ok(()) }
-}
-
-fn delete_at_rest(world: &World, node: usize, key: String) -> Result<(), EngineError> {
-    let disk = world.disk(node);
-    disk.revive();
-    let engine = Engine::open(&disk.mount(), Path::new(STORE))?;
-    let mut batch = Batch::new(engine.view());
-    batch.delete(Table::Data, key.into_bytes());
-    engine.commit(batch)?;
-    drop(engine);
-    disk.fence();
-    Ok(())
 }
 
 pub(super) async fn demand_whole(world: &World) -> Result<(), Broken> {
