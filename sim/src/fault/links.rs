@@ -1,11 +1,15 @@
 //! Links that lose, delay, duplicate or reorder messages. Where faults overlap, each property takes its worst value.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_pair, network::check_pair, pick, skip, variant};
+use super::{
+    Breakable, Drawn, FaultType, Injected, Site, draw_pair,
+    network::{Direction, check_pair},
+    pick, skip, variant,
+};
 use crate::{
     env::Policy,
     knobs::{Knobs, Links},
@@ -77,14 +81,7 @@ impl FaultType for BadLinks {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        site.cluster.can_have(&self.links).ok_or(skip::LINKS)?;
-        site.report(self.lasts, &self.words());
-        site.network.harm().links.insert(site.number, self.links);
-        site.apply_links();
-        site.cluster.sleep(self.lasts).await;
-        site.network.harm().links.remove(&site.number);
-        site.apply_links();
-        Ok(())
+        site.degrade(None, self.links, self.lasts, &self.words()).await
     }
 }
 
@@ -121,27 +118,31 @@ impl FaultType for BadLink {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        site.cluster.can_have(&self.links).ok_or(skip::LINKS)?;
-        site.report(self.lasts, &format!("the link {}", self.words()));
-        site.network.harm().single.insert(site.number, ((self.from, self.to), self.links));
-        site.apply_links();
-        site.cluster.sleep(self.lasts).await;
-        site.network.harm().single.remove(&site.number);
-        site.apply_links();
-        Ok(())
+        site.degrade(Some((self.from, self.to)), self.links, self.lasts, &format!("the link {}", self.words())).await
     }
 }
 
 impl<C: Breakable> Site<C> {
+    /// Degrades one direction of a link, or all links if `only` is `None`.
+    async fn degrade(&self, only: Option<Direction>, links: Links, lasts: Duration, what: &str) -> Injected {
+        self.cluster.can_have(&links).ok_or(skip::LINKS)?;
+        self.report(lasts, what);
+        self.network.harm().links.insert(self.number, (only, links));
+        self.apply_links();
+        self.cluster.sleep(lasts).await;
+        self.network.harm().links.remove(&self.number);
+        self.apply_links();
+        Ok(())
+    }
+
     fn apply_links(&self) {
         let harm = self.network.harm();
-        let worst = harm.links.values().fold(self.cluster.knobs().links, |worst, links| worst.worse_of(*links));
-        let mut single: BTreeMap<_, Links> = BTreeMap::new();
-        for (direction, links) in harm.single.values() {
-            let so_far = single.get(direction).copied().unwrap_or(worst);
-            single.insert(*direction, so_far.worse_of(*links));
-        }
-        self.cluster.set_links(worst, single);
+        let worst_of = |direction: Option<Direction>| {
+            let faults = harm.links.values().filter(|(only, _)| only.is_none() || *only == direction);
+            faults.fold(self.cluster.knobs().links, |worst, (_, links)| worst.worse_of(*links))
+        };
+        let single = harm.links.values().filter_map(|(only, _)| Some(((*only)?, worst_of(*only))));
+        self.cluster.set_links(worst_of(None), single.collect());
     }
 }
 

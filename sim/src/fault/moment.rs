@@ -131,34 +131,6 @@ impl AtMoment {
         let lasts = if rng.chance(0.5) { about_an_election } else { draw_span(rng, 100, 6000) };
         AtMoment { moment, delay, victim: None, harm, lasts }
     }
-
-    /// Draws a fault at a leadership transfer. It often blocks the old leader's incoming messages, so that the old
-    /// leader does not learn of the new one.
-    fn draw_at_transfer(rng: &mut Rng, lasts: Duration) -> Self {
-        let harm = pick(rng, &[Harm::Deaf, Harm::Deaf, Harm::Deaf, Harm::Isolate, Harm::Pause, Harm::Kill]);
-        AtMoment { moment: Moment::Transferring, delay: draw_soon(rng, 5), victim: None, harm, lasts }
-    }
-
-    /// Draws a crash during an incoming snapshot. The next disk operations stage the remaining chunks, and then install
-    /// the rows slice by slice.
-    fn draw_at_chunk(rng: &mut Rng, lasts: Duration) -> Self {
-        let harm = Harm::ArmedCrash(rng.between(1, 12));
-        AtMoment { moment: Moment::ReceivingMore, delay: Duration::ZERO, victim: None, harm, lasts }
-    }
-
-    /// Draws a fault of a snapshot's sender, so that leadership changes while the follower has only part of the
-    /// snapshot.
-    fn draw_at_sender(rng: &mut Rng, lasts: Duration) -> Self {
-        let harm = pick(rng, &[Harm::Kill, Harm::Pause, Harm::Isolate, Harm::Stop]);
-        AtMoment { moment: Moment::Sending, delay: Duration::ZERO, victim: None, harm, lasts }
-    }
-
-    /// Draws a crash while a vote is persisted. A commit writes a record, syncs it, and writes the WAL's header; later
-    /// operations belong to the next commit.
-    fn draw_at_vote(rng: &mut Rng, lasts: Duration) -> Self {
-        let harm = Harm::ArmedCrash(rng.between(1, 4));
-        AtMoment { moment: Moment::Voting, delay: Duration::ZERO, victim: None, harm, lasts }
-    }
 }
 
 impl FaultType for AtMoment {
@@ -175,15 +147,26 @@ impl FaultType for AtMoment {
     }
 
     fn draw(name: &str, Drawn { down, lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        match name {
-            "at-vote" => AtMoment::draw_at_vote(rng, down),
-            "at-transfer" => AtMoment::draw_at_transfer(rng, lasts),
-            "at-chunk" if seeded_rng(knobs.seed, "faults at senders").chance(0.4) => {
-                AtMoment::draw_at_sender(rng, down)
+        let (moment, harm, delay, lasts) = match name {
+            // A commit writes a record, syncs it, and writes the WAL's header. Later operations belong to the next one.
+            "at-vote" => (Moment::Voting, Harm::ArmedCrash(rng.between(1, 4)), Duration::ZERO, down),
+            // Often block the old leader's incoming messages, so that it does not learn of the new leader.
+            "at-transfer" => {
+                let harm = pick(rng, &[Harm::Deaf, Harm::Deaf, Harm::Deaf, Harm::Isolate, Harm::Pause, Harm::Kill]);
+                (Moment::Transferring, harm, draw_soon(rng, 5), lasts)
             }
-            "at-chunk" => AtMoment::draw_at_chunk(rng, down),
-            _ => AtMoment::draw_any(knobs, rng),
-        }
+            // Strike the sender, so that leadership changes while the follower has only part of the snapshot.
+            "at-chunk" if seeded_rng(knobs.seed, "faults at senders").chance(0.4) => (
+                Moment::Sending,
+                pick(rng, &[Harm::Kill, Harm::Pause, Harm::Isolate, Harm::Stop]),
+                Duration::ZERO,
+                down,
+            ),
+            // The receiver's next disk operations stage the remaining chunks, and then install the rows slice by slice.
+            "at-chunk" => (Moment::ReceivingMore, Harm::ArmedCrash(rng.between(1, 12)), Duration::ZERO, down),
+            _ => return AtMoment::draw_any(knobs, rng),
+        };
+        AtMoment { moment, delay, victim: None, harm, lasts }
     }
 
     fn words(&self) -> String {

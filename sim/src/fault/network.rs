@@ -15,7 +15,7 @@ use super::{Breakable, Drawn, FaultType, Injected, Site, draw_lasting, draw_node
 use crate::{knobs::Knobs, knobs::Links, show, span, target::Target, world::World};
 
 /// One direction of a link: the sender and the receiver.
-type Direction = (usize, usize);
+pub(super) type Direction = (usize, usize);
 
 /// The state that all network faults share. Cheap to clone.
 #[derive(Clone, Default)]
@@ -25,10 +25,8 @@ pub struct Network(Arc<Mutex<Harm>>);
 pub(super) struct Harm {
     /// How many faults cut each direction.
     cuts: BTreeMap<Direction, u32>,
-    /// The faults that degrade all links, by their index in the plan.
-    pub links: BTreeMap<usize, Links>,
-    /// The faults that degrade a single direction, by their index in the plan.
-    pub single: BTreeMap<usize, (Direction, Links)>,
+    /// The faults that degrade links, by their index in the plan. A fault without a direction degrades all links.
+    pub links: BTreeMap<usize, (Option<Direction>, Links)>,
 }
 
 impl Network {

@@ -50,9 +50,9 @@ impl FaultType for RudeClients {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let node = running(&site.cluster, Target::Node(self.node))?;
+        running(&site.cluster, Target::Node(self.node))?;
         site.report(Duration::ZERO, &self.words());
-        self.visit(&site.cluster, node).await;
+        self.visit(&site.cluster).await;
         Ok(())
     }
 }
@@ -60,12 +60,12 @@ impl FaultType for RudeClients {
 impl RudeClients {
     /// Runs the clients against a cluster that has no more faults, where the responses and their timing must be exact.
     pub async fn visit_calm(&self, world: &World) {
-        self.visit(world, self.node).await;
+        self.visit(world).await;
         world.record().count("rude clients in a calm cluster", 1);
     }
 
-    async fn visit(&self, world: &World, node: usize) {
-        let own = world.clone();
+    async fn visit(&self, world: &World) {
+        let (own, node) = (world.clone(), self.node);
         let visiting = world.watcher().spawn(async move {
             let visit = Visit::new(own, node);
             if visit.is_calm {
@@ -91,6 +91,11 @@ struct Manner {
     status: Option<u16>,
     /// How long the node must wait for more input before it gives up.
     waits: Duration,
+}
+
+/// Returns a client that keeps its side open, and for which the node has no reason to wait.
+fn manner(name: &'static str, pieces: Vec<String>, status: Option<u16>) -> Manner {
+    Manner { name, pieces, hangs_up: false, status, waits: Duration::ZERO }
 }
 
 struct Visit {
@@ -120,7 +125,6 @@ impl Visit {
             self.limits;
         let get = format!("GET /get?key=rude HTTP/1.1\r\n{}", self.headers);
         let put = |length: usize| format!("PUT /kv/rude HTTP/1.1\r\n{}content-length: {length}\r\n\r\n", self.headers);
-        let manner = |name, pieces, status| Manner { name, pieces, hangs_up: false, status, waits: Duration::ZERO };
         let mut manners = vec![
             Manner { waits: header_timeout, ..manner("sends nothing", Vec::new(), None) },
             Manner { waits: header_timeout, ..manner("does not end its headers", vec![get.clone()], None) },
@@ -197,14 +201,7 @@ impl Visit {
         for _ in 0..2 {
             let mut streams = join_all((0..most + TOO_MANY).map(|_| self.connect())).await;
             let head = format!("GET /health HTTP/1.1\r\n{}\r\n", self.headers);
-            let probe = Manner {
-                name: "probes beside a crowd",
-                pieces: vec![head],
-                hangs_up: false,
-                status: Some(200),
-                waits: Duration::ZERO,
-            };
-            self.judge(&probe).await;
+            self.judge(&manner("probes beside a crowd", vec![head], Some(200))).await;
             let ends =
                 streams.iter_mut().flatten().map(|stream| within(&self.env, SPARE_WAITS + MARGIN / 4, status(stream)));
             let closed = join_all(ends).await.into_iter().flatten().count();

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 
 use super::{
-    Breakable, Drawn, FaultType, Injected, Site,
+    Breakable, Drawn, FaultType, Injected, Site, SkipReason,
     bad_frames::{hear, question},
     draw_node, pick, skip,
 };
@@ -53,26 +53,24 @@ pub struct Stranger {
 }
 
 impl Stranger {
-    /// Connects and sends the first bytes. The fault counts as injected if a node was there to receive them.
-    async fn enter<C: Breakable>(&self, site: &Site<C>, env: &Platform) -> Option<Box<dyn ByteStream>> {
+    /// Connects from `env`, and checks that the node refuses the stranger as long as it `is_in_a_cluster`. The fault
+    /// counts as injected if a node was there to receive the first bytes. Returns the connection, which is still open.
+    async fn visit<C: Breakable>(
+        &self,
+        site: &Site<C>,
+        env: &Platform,
+        is_in_a_cluster: impl Fn() -> bool,
+    ) -> Result<Box<dyn ByteStream>, SkipReason> {
         let address = site.cluster.peer_address(self.node);
         let send = async {
             let mut stream = env.connect(&address).await.ok()?;
             stream.write_all(&words(self.who)).await.ok().map(|()| stream)
         };
-        let stream = within(env, PATIENCE, send).await.flatten()?;
+        let mut stream = within(env, PATIENCE, send).await.flatten().ok_or(skip::NODE_AWAY)?;
         site.report(Duration::ZERO, &self.words());
-        Some(stream)
-    }
-
-    /// Reads the node's response, which must be a refusal as long as the node `is_in_a_cluster`.
-    async fn listen<C: Breakable>(
-        &self,
-        site: &Site<C>,
-        env: &Platform,
-        mut stream: Box<dyn ByteStream>,
-        is_in_a_cluster: impl Fn() -> bool,
-    ) {
+        if self.who == Who::HalfFrame {
+            return Ok(stream);
+        }
         match within(env, PATIENCE, hear(&mut stream, &mut BytesMut::new())).await.flatten() {
             Some(Frame::Refusal(_)) => site.cluster.record().count("strangers refused", 1),
             Some(answer) if is_in_a_cluster() => {
@@ -82,24 +80,7 @@ impl Stranger {
             // The node died, or its links are bad.
             _ => {}
         }
-    }
-
-    /// Plays the stranger in the simulated world. Runs on the watcher, the machine from which the run observes the
-    /// cluster.
-    async fn enter_world(&self, site: &Site<World>) -> Injected {
-        // The stranger's machine is numbered after all clients.
-        let (world, node) = (&site.cluster, self.node);
-        let (own, incarnation) = (FIRST_CLIENT + world.knobs().lanes(), world.incarnation(node));
-        let env = world.env(own);
-        let stream = self.enter(site, &env).await.ok_or(skip::NODE_AWAY)?;
-        if self.who == Who::HalfFrame {
-            // Reset while the stream is still open, because dropping it would close it cleanly.
-            world.net().reset(own, node);
-            return Ok(());
-        }
-        // A later incarnation may have lost its data directory, and then belongs to no cluster.
-        self.listen(site, &env, stream, || world.incarnation(node) == incarnation).await;
-        Ok(())
+        Ok(stream)
     }
 }
 
@@ -116,27 +97,28 @@ impl FaultType for Stranger {
 
     /// Always expects a refusal, because real processes never lose their data directory and so stay in their cluster.
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        if probe::get(&site.cluster, self.node, "/ready").await.is_err() {
-            return Err(skip::NOT_READY);
-        }
-        let env = site.cluster.client_env(0);
-        let stream = self.enter(site, &env).await.ok_or(skip::NODE_AWAY)?;
-        // After half a frame, just drop the stream.
-        if self.who != Who::HalfFrame {
-            self.listen(site, &env, stream, || true).await;
-        }
-        Ok(())
+        probe::get(&site.cluster, self.node, "/ready").await.or(Err(skip::NOT_READY))?;
+        self.visit(site, &site.cluster.client_env(0), || true).await.map(drop)
     }
 
     /// Skips a node that is not ready, because a node without a cluster may talk to any peer.
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let world = &site.cluster;
-        if probe::get(world, self.node, "/ready").await.is_err() {
-            return Err(skip::NOT_READY);
-        }
+        probe::get(&site.cluster, self.node, "/ready").await.or(Err(skip::NOT_READY))?;
         // The spawned task does its own checking, because the healing may abort this one first.
-        let (stranger, site) = (self.clone(), site.clone());
-        let talking = world.watcher().spawn(async move { stranger.enter_world(&site).await });
+        let (watcher, stranger, site) = (site.cluster.watcher(), self.clone(), site.clone());
+        let talking = watcher.spawn(async move {
+            // The stranger's machine is numbered after all clients.
+            let (world, node) = (&site.cluster, stranger.node);
+            let (own, incarnation) = (FIRST_CLIENT + world.knobs().lanes(), world.incarnation(node));
+            let env = world.env(own);
+            // A later incarnation may have lost its data directory, and then belongs to no cluster.
+            let _stream = stranger.visit(&site, &env, || world.incarnation(node) == incarnation).await?;
+            if stranger.who == Who::HalfFrame {
+                // Reset while the stream is still open, because dropping it would close it cleanly.
+                world.net().reset(own, node);
+            }
+            Ok(())
+        });
         talking.await.expect("it does not panic")
     }
 }
