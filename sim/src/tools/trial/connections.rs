@@ -48,7 +48,7 @@ const HEALED: &str = "faults of connections that healed in time";
 
 /// Injects one connection fault of `plan` again, if there is one, and checks the recovery. Returns false after a
 /// violation.
-pub(super) async fn demand_healing(world: &World, plan: &Plan, prober: &Prober<World>) -> bool {
+pub(super) async fn demand_healing(world: &World, plan: &Plan, prober: &Prober) -> bool {
     let Some((number, fault)) = choose(world, plan).filter(|_| is_whole(world)) else { return true };
     let name = fault.name();
     let Err(why) = judge(world, number, fault, prober).await else {
@@ -83,7 +83,7 @@ fn is_whole(world: &World) -> bool {
     (0..world.knobs().nodes).all(is_sound) && world.members().len() >= 3
 }
 
-async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober<World>) -> Result<(), String> {
+async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober) -> Result<(), String> {
     let (stays, is_cut) = (fault.lasts() == FOR_GOOD, matches!(fault, Fault::CutLink(_)));
     let (network, drained) = (Network::default(), Drained::default());
     let site = Site { cluster: world.clone(), network, drained, number, name: fault.name() };
@@ -120,7 +120,7 @@ async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober<World
 
 /// Checks that, within the bound after `from`, every key is read and written through every node, and every node is in
 /// contact with Prophet.
-async fn demand_service(world: &World, prober: &Prober<World>, from: Duration) -> Result<(), String> {
+async fn demand_service(world: &World, prober: &Prober, from: Duration) -> Result<(), String> {
     let (cluster, prober, until) = (world.clone(), prober.clone(), from + BOUND);
     let serving = world.watcher().spawn(async move {
         let through = async |node| {

@@ -45,7 +45,7 @@ const WRITES_BESIDE_STOP: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 struct Trial {
     world: World,
-    prober: Prober<World>,
+    prober: Prober,
     fault: LastFault,
     node: usize,
     /// Whether the time bounds are checked. If not, the other nodes only have to serve eventually.
@@ -54,7 +54,7 @@ struct Trial {
 
 /// Injects the last faults, and checks the time bounds if the run is a trial. Returns the node that stays down at the
 /// end, if any. Each group must be able to tolerate losing a voter.
-pub(crate) async fn lose_leaders(world: &World, plan: &Plan, prober: &Prober<World>) -> Option<usize> {
+pub(crate) async fn lose_leaders(world: &World, plan: &Plan, prober: &Prober) -> Option<usize> {
     let (knobs, has_bounds) = (world.knobs(), plan.is_trial(world.knobs()));
     // The bounds assume links that neither lose nor delay messages.
     let links = Links { loss: 0.0, late: 0.0, ..knobs.links }.policy();

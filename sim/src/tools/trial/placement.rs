@@ -62,7 +62,7 @@ enum Condition {
 
 struct PlacementChecker<'a> {
     world: &'a World,
-    prober: &'a Prober<World>,
+    prober: &'a Prober,
     nodes: BTreeMap<StoreId, usize>,
     /// The stores whose disk or state differs from that at the start.
     conditions: BTreeMap<StoreId, Condition>,
@@ -70,7 +70,7 @@ struct PlacementChecker<'a> {
 
 /// Applies the change that the knobs name, or a random one in some of the runs with more nodes than replicas. Returns
 /// whether all checks passed.
-pub(crate) async fn displace_replicas(world: &World, plan: &Plan, prober: &Prober<World>) -> bool {
+pub(crate) async fn displace_replicas(world: &World, plan: &Plan, prober: &Prober) -> bool {
     use PlacementChange::{Drain, Drawn, FullDisk, NoSpace};
     let (knobs, mut rng) = (world.knobs(), seeded_rng(world.knobs().seed, "placement"));
     if knobs.nodes <= knobs.replicas || world.is_incomplete() || world.has_changed_settings() {

@@ -16,6 +16,7 @@ use crate::{
     cluster::Cluster,
     history::Function,
     show,
+    world::World,
 };
 
 /// First number for the prober's values and processes. It is above those used by the earlier client with the same
@@ -44,15 +45,15 @@ pub struct Served {
 
 /// The probing client. Clones are cheap and share one operation counter.
 #[derive(Clone)]
-pub struct Prober<G> {
-    cluster: G,
+pub struct Prober {
+    world: World,
     operations: Arc<AtomicU64>,
 }
 
-impl<G: Cluster> Prober<G> {
+impl Prober {
     /// Creates the prober. A run must have only one, so that its process numbers are unique.
-    pub fn new(cluster: G) -> Self {
-        Prober { cluster, operations: Arc::new(AtomicU64::new(FIRST_OPERATION)) }
+    pub fn new(world: World) -> Self {
+        Prober { world, operations: Arc::new(AtomicU64::new(FIRST_OPERATION)) }
     }
 
     /// Reads and then writes each key through one of `nodes`, retrying until `until`. Right after its write, each key
@@ -85,7 +86,7 @@ impl<G: Cluster> Prober<G> {
             }
         });
         let stopping = async {
-            self.cluster.sleep(self.cluster.knobs().latency_max() + Duration::from_micros(100)).await;
+            self.world.sleep(self.world.knobs().latency_max() + Duration::from_micros(100)).await;
             stop();
         };
         join(join_all(writes), stopping).await.0.into_iter().collect()
@@ -97,13 +98,13 @@ impl<G: Cluster> Prober<G> {
         let write = async |(key, node): (String, &usize)| {
             let mut client = self.client();
             while !is_over() {
-                let asked_at = self.cluster.now();
+                let asked_at = self.world.now();
                 let answered = self.ask(&mut client, *node, Function::Set, &key).await?;
-                let took = self.cluster.now() - asked_at;
-                if matches!(answered, Err(Error::Unknown(_))) && took < self.cluster.knobs().request_deadline / 2 {
+                let took = self.world.now() - asked_at;
+                if matches!(answered, Err(Error::Unknown(_))) && took < self.world.knobs().request_deadline / 2 {
                     return Err(format!("a write of {} through node{node} has an unknown outcome", self.words(&key)));
                 }
-                self.cluster.sleep(AGAIN).await;
+                self.world.sleep(AGAIN).await;
             }
             Ok(())
         };
@@ -130,17 +131,17 @@ impl<G: Cluster> Prober<G> {
         // The read comes first, since it shows the value from before the fault.
         for f in [Function::Get, Function::Set] {
             loop {
-                let asked_at = self.cluster.now();
+                let asked_at = self.world.now();
                 match self.ask(&mut client, node, f, &key).await? {
                     Ok(_) => break,
-                    _ if self.cluster.now() >= until => return Err(format!("{words} is not served")),
-                    Err(Error::Unknown(_)) => _ = unanswered.get_or_insert(self.cluster.now() - asked_at),
+                    _ if self.world.now() >= until => return Err(format!("{words} is not served")),
+                    Err(Error::Unknown(_)) => _ = unanswered.get_or_insert(self.world.now() - asked_at),
                     _ => {}
                 }
-                self.cluster.sleep(AGAIN).await;
+                self.world.sleep(AGAIN).await;
             }
         }
-        let served = Served { words, at: self.cluster.now(), unanswered: unanswered.unwrap_or_default() };
+        let served = Served { words, at: self.world.now(), unanswered: unanswered.unwrap_or_default() };
         if let Some(deposed) = deposed {
             let _ = self.operate(&mut client, deposed, Function::Get, &key).await;
         }
@@ -151,26 +152,32 @@ impl<G: Cluster> Prober<G> {
     /// deadline.
     async fn ask(
         &self,
-        client: &mut Client<G>,
+        client: &mut Client<World>,
         node: usize,
         f: Function,
         key: &str,
     ) -> Result<Outcome<Option<String>>, String> {
-        let (knobs, asked_at) = (self.cluster.knobs(), self.cluster.now());
+        let (knobs, asked_at) = (self.world.knobs(), self.world.now());
         let answered = self.operate(client, node, f, key).await;
         let deadline = if knobs.speaks_redis { REDIS_ANSWER_MAX } else { knobs.request_deadline };
         // A connection, a login and the request take a round trip each.
         let way = knobs.latency_max() * 6 + Duration::from_millis(10);
-        match self.cluster.now() - asked_at {
+        match self.world.now() - asked_at {
             took if took <= deadline + way => Ok(answered),
             took => Err(format!("node{node} takes {} to answer for {}", show::time(took), self.words(key))),
         }
     }
 
-    async fn operate(&self, client: &mut Client<G>, node: usize, f: Function, key: &str) -> Outcome<Option<String>> {
+    async fn operate(
+        &self,
+        client: &mut Client<World>,
+        node: usize,
+        f: Function,
+        key: &str,
+    ) -> Outcome<Option<String>> {
         // Give each operation its own process number, because they overlap.
         let number = self.operations.fetch_add(1, Ordering::Relaxed);
-        client.process = client.number as u64 + number * self.cluster.knobs().lanes() as u64;
+        client.process = client.number as u64 + number * self.world.knobs().lanes() as u64;
         let value = (f == Function::Set).then(|| format!("c{}-{number}", client.number));
         client.operate(node, &Operation::new(f, key.to_owned(), value)).await
     }
@@ -178,16 +185,16 @@ impl<G: Cluster> Prober<G> {
     /// Returns all keys or, if the nodes are deliberately overloaded, as many evenly spaced keys as `nodes` nodes
     /// accept at once.
     fn keys(&self, nodes: usize) -> Vec<String> {
-        let knobs = self.cluster.knobs();
+        let knobs = self.world.knobs();
         let count = if knobs.is_overloaded_on_purpose() { knobs.keys.min(FEW_REQUESTS * nodes) } else { knobs.keys };
         (0..count).map(|index| knobs.key(index * knobs.keys / count)).collect()
     }
 
-    fn client(&self) -> Client<G> {
-        Client::new(self.cluster.clone(), self.cluster.knobs().prober())
+    fn client(&self) -> Client<World> {
+        Client::new(self.world.clone(), self.world.knobs().prober())
     }
 
     fn words(&self, key: &str) -> String {
-        self.cluster.record().observer.reporter().key(key)
+        self.world.record().observer.reporter().key(key)
     }
 }
