@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The delay before retrying a change of a setting that was refused.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Injects and heals the faults of a plan in one kind of cluster.
 pub trait Nemesis: Default {
@@ -133,7 +133,7 @@ async fn change_settings(world: impl Cluster, changes: Vec<Change>) {
         let mut number = 0;
         while !post(&world, number, "/config", body.clone()).await {
             number += 1;
-            world.sleep(AGAIN).await;
+            world.sleep(RETRY_DELAY).await;
         }
         world.record().count("settings changed", 1);
     }

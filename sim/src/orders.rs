@@ -25,8 +25,8 @@ const HEALING_MAX: Duration = Duration::from_secs(120);
 /// How long `Orders::inject` waits for a fault to begin before it returns anyway.
 const BEGINNING_MAX: Duration = Duration::from_secs(2);
 /// The polling intervals for the start of a fault, and for the end of the plan.
-const GLANCE: Duration = Duration::from_millis(1);
-const PLAN_GLANCE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const PLAN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 enum Order {
     Inject(Timed),
@@ -105,7 +105,7 @@ impl<C: Cluster> Orders<C> {
             {
                 return Ok(Err(why));
             }
-            self.cluster.sleep(GLANCE).await;
+            self.cluster.sleep(POLL_INTERVAL).await;
         }
         Ok(Ok(()))
     }
@@ -120,7 +120,7 @@ impl<C: Cluster> Orders<C> {
 
     /// Waits until the plan is over, then calls [`Self::heal`].
     pub async fn heal_after_plan(&self) -> Result<(), String> {
-        wait_until(&self.cluster, Duration::MAX, PLAN_GLANCE, || self.is_plan_over()).await;
+        wait_until(&self.cluster, Duration::MAX, PLAN_POLL_INTERVAL, || self.is_plan_over()).await;
         self.heal().await
     }
 }

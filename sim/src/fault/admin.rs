@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The delay before retrying a command that was temporarily refused.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The maximum number of attempts at a command that is refused with 503.
 const NOT_NOW_MAX: u32 = 4;
@@ -76,7 +76,7 @@ pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: S
     for _ in 0..NOT_NOW_MAX {
         let Some(node) = running_node(world, number) else { return false };
         match probe::post(world, node, path, body.clone()).await {
-            Ok(503) => world.sleep(AGAIN).await,
+            Ok(503) => world.sleep(RETRY_DELAY).await,
             answer => return answer.is_ok_and(|status| status == 200),
         }
     }
@@ -277,7 +277,7 @@ async fn undrain_store(world: &impl Cluster, store: u64) {
                 return;
             }
         }
-        world.sleep(AGAIN).await;
+        world.sleep(RETRY_DELAY).await;
     }
 }
 
@@ -293,7 +293,7 @@ pub(super) async fn drained_successor(world: &impl Cluster, store: u64) -> Optio
             return later.find(|new| new.state == StoreState::Draining).map(|new| new.store_id);
         }
         number += 1;
-        world.sleep(AGAIN).await;
+        world.sleep(RETRY_DELAY).await;
     }
 }
 

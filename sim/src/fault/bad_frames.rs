@@ -78,7 +78,7 @@ impl FaultType for BadFrames {
         site.report(Duration::ZERO, &self.words());
         let sending = site.cluster.watcher().spawn(async move {
             let env = world.env(FIRST_CLIENT + world.knobs().lanes());
-            join_all(Breach::VARIANTS.iter().map(|breach| breach.judge(&world, &env, node))).await;
+            join_all(Breach::VARIANTS.iter().map(|breach| breach.check(&world, &env, node))).await;
         });
         sending.await.expect("it does not panic");
         Ok(())
@@ -86,7 +86,7 @@ impl FaultType for BadFrames {
 }
 
 impl Breach {
-    async fn judge(self, world: &World, env: &Platform, node: usize) {
+    async fn check(self, world: &World, env: &Platform, node: usize) {
         // A missing response is no violation: the node may have died, or its links may be faulty.
         let Some(answer) = within(env, PATIENCE, self.commit(env, &world.peer_address(node))).await.flatten() else {
             return;
@@ -112,13 +112,13 @@ impl Breach {
         let (mut stream, mut input) = (env.connect(address).await.ok()?, BytesMut::new());
         if let Some(opening) = self.opening() {
             stream.write_all(&opening).await.ok()?;
-            return hear(&mut stream, &mut input).await;
+            return read_frame(&mut stream, &mut input).await;
         }
         stream.write_all(&hello(NEWCOMER, Channel::Raft)).await.ok()?;
-        let Frame::Hello(theirs) = hear(&mut stream, &mut input).await? else { return None };
+        let Frame::Hello(theirs) = read_frame(&mut stream, &mut input).await? else { return None };
         stream.write_all(&self.sequel(theirs.identity.incarnation)).await.ok()?;
         loop {
-            match hear(&mut stream, &mut input).await? {
+            match read_frame(&mut stream, &mut input).await? {
                 // The node sends another hello when it learns its cluster id or store id.
                 Frame::Hello(_) => {}
                 answer => return Some(answer),
@@ -130,7 +130,7 @@ impl Breach {
     fn opening(self) -> Option<Vec<u8>> {
         Some(match self {
             Breach::AnotherProtocol => b"GET / HTTP/1.1\r\n\r\n".to_vec(),
-            Breach::NoHello => question(NEWCOMER, Incarnation(1)),
+            Breach::NoHello => routes_request(NEWCOMER, Incarnation(1)),
             Breach::NoName => hello(Identity::default(), Channel::Raft),
             Breach::WrongChannel => hello(NEWCOMER, Channel::Prophet),
             _ => return None,
@@ -140,11 +140,11 @@ impl Breach {
     /// Returns the bytes to send after the handshake. They end with a valid request, to which a node responds only if
     /// it missed the violation.
     fn sequel(self, theirs: Incarnation) -> Vec<u8> {
-        let sound = question(NEWCOMER, theirs);
+        let sound = routes_request(NEWCOMER, theirs);
         let mut bytes = match self {
             Breach::ChangedHello => hello(NEWCOMER, Channel::Bulk),
-            Breach::WrongSender => question(Identity { incarnation: Incarnation(2), ..NEWCOMER }, theirs),
-            Breach::WrongReceiver => question(NEWCOMER, Incarnation(theirs.0 ^ 1)),
+            Breach::WrongSender => routes_request(Identity { incarnation: Incarnation(2), ..NEWCOMER }, theirs),
+            Breach::WrongReceiver => routes_request(NEWCOMER, Incarnation(theirs.0 ^ 1)),
             _ => sound.clone(),
         };
         // A frame begins with its length and its checksum, four bytes each.
@@ -164,7 +164,7 @@ fn hello(identity: Identity, channel: Channel) -> Vec<u8> {
 }
 
 /// Encodes a request for routes from `sender`.
-pub(super) fn question(sender: Identity, to_incarnation: Incarnation) -> Vec<u8> {
+pub(super) fn routes_request(sender: Identity, to_incarnation: Incarnation) -> Vec<u8> {
     let body = Body::Request { call: CallId(1), request: Request::Routes };
     let Identity { node: from, store: from_store, incarnation: from_incarnation, .. } = sender;
     let mut bytes = Vec::new();
@@ -176,7 +176,7 @@ pub(super) fn question(sender: Identity, to_incarnation: Incarnation) -> Vec<u8>
 }
 
 /// Reads the next frame. Returns `None` if the stream ends first or cannot be decoded.
-pub(super) async fn hear(stream: &mut Box<dyn ByteStream>, input: &mut BytesMut) -> Option<Frame> {
+pub(super) async fn read_frame(stream: &mut Box<dyn ByteStream>, input: &mut BytesMut) -> Option<Frame> {
     loop {
         if let Some(frame) = take_frame(input, u64::MAX).ok()? {
             return Some(frame);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::GLANCE;
+use super::POLL_INTERVAL;
 use crate::{
     cluster::{Cluster, wait_until},
     env::KillKind,
@@ -82,7 +82,7 @@ impl Breakable for World {
     }
 
     async fn wait_until_gone(&self, node: usize) {
-        wait_until(self, self.now() + STOPPING_MAX, GLANCE, || self.state(node) != State::Stopping).await;
+        wait_until(self, self.now() + STOPPING_MAX, POLL_INTERVAL, || self.state(node) != State::Stopping).await;
         if self.kill(node, KillKind::Process).await {
             self.record().count("stops that had to be forced", 1);
         }

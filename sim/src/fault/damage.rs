@@ -21,10 +21,10 @@ use crate::{
 };
 
 /// How long a fault waits for every Raft group to have all its voters.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often it polls for that.
-const GLANCE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The start of a WAL file: its header, and the first records of a round. The rest of the file is rarely in use.
 const JOURNAL_USED: Range<u64> = 0..16 << 10;
@@ -215,7 +215,7 @@ async fn kill_when_fully_replicated(world: &World, node: Target) -> Option<usize
 
 /// Waits until every Raft group has all its voters. Returns false on timeout.
 pub(super) async fn wait_for_all_voters(world: &World) -> bool {
-    retry(world, world.now() + PATIENCE, GLANCE, || async { has_all(world).await.ok_or(()) }).await.is_ok()
+    retry(world, world.now() + TIMEOUT, POLL_INTERVAL, || async { has_all(world).await.ok_or(()) }).await.is_ok()
 }
 
 async fn has_all(world: &World) -> bool {

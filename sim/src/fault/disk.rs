@@ -17,10 +17,10 @@ use crate::{
 };
 
 /// How long an armed disk error waits for its operation.
-const ERROR_PATIENCE: Duration = Duration::from_secs(5);
+const ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often to poll for whether the error has stopped the node.
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The file that reserves disk space, so that a node can start on a full disk.
 const BALLAST: &str = "/data/matrixkv/ballast";
@@ -155,7 +155,7 @@ impl FaultType for DiskError {
                 disk.arm_read_error(self.operation);
             }
         }
-        wait_until(world, world.now() + ERROR_PATIENCE, GLANCE, || world.state(node) != State::Up).await;
+        wait_until(world, world.now() + ERROR_TIMEOUT, POLL_INTERVAL, || world.state(node) != State::Up).await;
         if world.state(node) == State::Up && disk.failed() {
             let message = format!("node{node} keeps running after a disk error");
             world.record().violation(Invariant::Stopped, world.now(), message);

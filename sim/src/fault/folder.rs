@@ -7,7 +7,7 @@ use matrixkv::types::{ReplicaId, Rng, Shard};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Drawn, FaultType, GLANCE, Injected, Site, SkipReason,
+    Drawn, FaultType, Injected, POLL_INTERVAL, Site, SkipReason,
     admin::{begin_drain, drained_successor, end_drain, store_of},
     draw_node,
     power::lose_power_everywhere,
@@ -116,14 +116,14 @@ impl EmptyFolder {
         }
         site.report(self.down, &format!("{} lose all that was on their disks{beyond_recovery}", self.words()));
         // The tasks of a killed node must be dropped before it starts again.
-        let down = self.down.max(GLANCE);
+        let down = self.down.max(POLL_INTERVAL);
         // Run as a procedure, because the healing would abort this task, and the cluster cannot recover without the
         // administrator.
         Procedure::begin(world, async move |procedure| {
             let world = &procedure.world;
             // The healing may start the nodes before `down` has passed.
             let are_back = || nodes.iter().all(|node| world.state(*node) != State::Down);
-            wait_until(world, world.now() + down, GLANCE, are_back).await;
+            wait_until(world, world.now() + down, POLL_INTERVAL, are_back).await;
             nodes.iter().for_each(|node| procedure.world.restart(*node));
             give_up(procedure, &nodes, &stores).await;
         });
@@ -156,7 +156,7 @@ async fn wait_for_survivors(world: &World, lost: &[usize]) -> bool {
         let shards = world.model().shards.unabsorbed();
         is_free && shards.iter().all(is_caught_up)
     };
-    wait_until(world, world.now() + EMPTY_PATIENCE, GLANCE, is_safe).await
+    wait_until(world, world.now() + EMPTY_PATIENCE, POLL_INTERVAL, is_safe).await
 }
 
 /// Starts a procedure in which an administrator gives up these `nodes` and their `stores`.
@@ -289,7 +289,7 @@ impl OldFolder {
         let (world, node) = (&site.cluster, self.node);
         let mut others: Vec<_> = (0..world.knobs().nodes).filter(|other| *other != node).collect();
         let is_known = || others.iter().all(|other| world.model().folders.knows_incarnation(*other, node));
-        wait_until(world, world.now() + SAVED_WITHIN, GLANCE * 50, is_known).await.ok_or(skip::NO_LOSS)?;
+        wait_until(world, world.now() + SAVED_WITHIN, POLL_INTERVAL * 50, is_known).await.ok_or(skip::NO_LOSS)?;
         wait_for_a_loss(world).await?;
         let first = self.ahead.as_millis() as usize % others.len();
         others.rotate_left(first);
@@ -377,7 +377,7 @@ async fn is_ready_for_a_loss(world: &World) -> bool {
 /// Waits until all nodes are up, every Raft group has all its voters, and the cluster can afford to lose a data
 /// directory despite any earlier loss.
 async fn wait_for_a_loss(world: &World) -> Result<(), SkipReason> {
-    retry(world, world.now() + EMPTY_PATIENCE, GLANCE * 50, || async {
+    retry(world, world.now() + EMPTY_PATIENCE, POLL_INTERVAL * 50, || async {
         let all_up = world.nodes_in(State::Up).len() == world.knobs().nodes;
         let is_ready = all_up && world.may_lose_a_folder() && is_ready_for_a_loss(world).await;
         (is_ready && probe::is_prophet_alive(world).await == Ok(true)).ok_or(skip::NO_LOSS)
@@ -388,7 +388,7 @@ async fn wait_for_a_loss(world: &World) -> Result<(), SkipReason> {
 /// Checks that a member of Prophet that forgot its votes does not rejoin under its old replica id.
 async fn demand_another_member(world: &World, node: usize, before: ReplicaId) {
     let member = || async { world.model().shards.prophet_members().remove(&node).ok_or(()) };
-    let Ok(after) = retry(world, world.now() + MEMBER_MARGIN, GLANCE * 50, member).await else { return };
+    let Ok(after) = retry(world, world.now() + MEMBER_MARGIN, POLL_INTERVAL * 50, member).await else { return };
     if after == before {
         let message = format!("node{node} came back with an empty folder, and is Prophet's {after} again");
         return world.record().violation(Invariant::Ranges, world.now(), message);

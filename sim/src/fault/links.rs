@@ -127,21 +127,21 @@ impl<C: Breakable> Site<C> {
     async fn degrade(&self, only: Option<Direction>, links: Links, lasts: Duration, what: &str) -> Injected {
         self.cluster.can_have(&links).ok_or(skip::LINKS)?;
         self.report(lasts, what);
-        self.network.harm().links.insert(self.number, (only, links));
+        self.network.lock().links.insert(self.number, (only, links));
         self.apply_links();
         self.cluster.sleep(lasts).await;
-        self.network.harm().links.remove(&self.number);
+        self.network.lock().links.remove(&self.number);
         self.apply_links();
         Ok(())
     }
 
     fn apply_links(&self) {
-        let harm = self.network.harm();
+        let state = self.network.lock();
         let worst_of = |direction: Option<Direction>| {
-            let faults = harm.links.values().filter(|(only, _)| only.is_none() || *only == direction);
+            let faults = state.links.values().filter(|(only, _)| only.is_none() || *only == direction);
             faults.fold(self.cluster.knobs().links, |worst, (_, links)| worst.worse_of(*links))
         };
-        let single = harm.links.values().filter_map(|(only, _)| Some(((*only)?, worst_of(*only))));
+        let single = state.links.values().filter_map(|(only, _)| Some(((*only)?, worst_of(*only))));
         self.cluster.set_links(worst_of(None), single.collect());
     }
 }

@@ -15,7 +15,7 @@ use super::{
 use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::World};
 
 /// The delay before a split is retried.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns the start key of the shard that `number` picks among a node's shards. Skips the first shard and the witness.
 async fn choose_boundary(cluster: &impl Cluster, number: u64) -> Option<String> {
@@ -26,7 +26,7 @@ async fn choose_boundary(cluster: &impl Cluster, number: u64) -> Option<String> 
 }
 
 /// Requests a merge like `merge`, and checks that an acknowledged merge was really committed.
-async fn merge_and_judge(site: &Site<World>, number: u64, key: &str) -> bool {
+async fn merge_and_check(site: &Site<World>, number: u64, key: &str) -> bool {
     let (world, observer) = (&site.cluster, &site.cluster.record().observer);
     let right = observer.model().shards.descriptors().into_iter().find(|shard| shard.range.start == key.as_bytes());
     if !merge(world, number, key).await {
@@ -71,7 +71,7 @@ impl FaultType for MergeAt {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let key = choose_boundary(&site.cluster, self.group).await.ok_or(skip::NO_BOUNDARY)?;
-        merge_and_judge(site, self.group, &key).await.ok_or(skip::REFUSED)
+        merge_and_check(site, self.group, &key).await.ok_or(skip::REFUSED)
     }
 }
 
@@ -122,14 +122,14 @@ impl FaultType for MergeAndSplit {
             Pause { node: Target::Node(self.node), lasts: self.lasts }.simulate(site).await
         };
         let commands = async {
-            let is_merged = merge_and_judge(site, self.group, &key).await;
+            let is_merged = merge_and_check(site, self.group, &key).await;
             let next = (0..world.knobs().keys).map(|number| world.knobs().key(number)).find(|next| *next > key);
             let key = next.filter(|_| self.is_further).unwrap_or_else(|| key.clone());
             while is_merged && world.now() < until {
                 if split(world, self.group, &key).await {
                     return world.record().count("shards split where they were merged", 1);
                 }
-                world.sleep(AGAIN).await;
+                world.sleep(RETRY_DELAY).await;
             }
         };
         join(pause, commands).await.0

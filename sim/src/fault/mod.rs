@@ -89,7 +89,7 @@ use crate::{
 };
 
 /// How often a fault polls for a condition.
-const GLANCE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A type of fault.
 pub trait FaultType: Serialize + Sized + Sync {

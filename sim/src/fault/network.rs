@@ -19,10 +19,10 @@ pub(super) type Direction = (usize, usize);
 
 /// The state that all network faults share. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Network(Arc<Mutex<Harm>>);
+pub struct Network(Arc<Mutex<LinkFaults>>);
 
 #[derive(Default)]
-pub(super) struct Harm {
+pub(super) struct LinkFaults {
     /// How many faults cut each direction.
     cuts: BTreeMap<Direction, u32>,
     /// The faults that degrade links, by their index in the plan. A fault without a direction degrades all links.
@@ -30,7 +30,7 @@ pub(super) struct Harm {
 }
 
 impl Network {
-    pub(super) fn harm(&self) -> MutexGuard<'_, Harm> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, LinkFaults> {
         self.0.lock().expect("no holder panics")
     }
 }
@@ -38,15 +38,15 @@ impl Network {
 impl<C: Breakable> Site<C> {
     pub(super) fn cut(&self, directions: &[Direction]) {
         for (from, to) in directions {
-            *self.network.harm().cuts.entry((*from, *to)).or_default() += 1;
+            *self.network.lock().cuts.entry((*from, *to)).or_default() += 1;
             self.cluster.cut(*from, *to);
         }
     }
 
     pub(super) fn mend(&self, directions: &[Direction]) {
         for (from, to) in directions {
-            let mut harm = self.network.harm();
-            let faults = harm.cuts.get_mut(&(*from, *to)).expect("it was cut");
+            let mut state = self.network.lock();
+            let faults = state.cuts.get_mut(&(*from, *to)).expect("it was cut");
             *faults -= 1;
             if *faults == 0 {
                 self.cluster.mend(*from, *to);

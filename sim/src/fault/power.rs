@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, GLANCE, Injected, Site, draw_span, running, skip};
+use super::{Drawn, FaultType, Injected, POLL_INTERVAL, Site, draw_span, running, skip};
 use crate::{
     cluster::Cluster,
     env::{Among, KillKind},
@@ -95,7 +95,7 @@ impl FaultType for PowerLossAll {
 pub(super) async fn lose_power_everywhere(world: &World) -> Vec<usize> {
     let nodes: Vec<_> = (0..world.knobs().nodes).filter(|node| world.end(*node, KillKind::Power)).collect();
     if !nodes.is_empty() {
-        world.sleep(GLANCE).await;
+        world.sleep(POLL_INTERVAL).await;
         world.nodes_in(State::Down).into_iter().for_each(|node| world.lose_power(node));
     }
     nodes
@@ -177,7 +177,7 @@ async fn crash_as_armed(site: &Site<World>, node: usize, what: &str, down: Durat
         if world.now() > patience {
             disk.hasten_crash();
         }
-        world.sleep(GLANCE).await;
+        world.sleep(POLL_INTERVAL).await;
     }
     world.kill(node, KillKind::Power).await;
     site.report(down, what);

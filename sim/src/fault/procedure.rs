@@ -24,7 +24,7 @@ use crate::{
 pub(super) const LASTS: Duration = Duration::from_secs(15);
 
 /// The delay before a step is retried.
-const AGAIN: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// The request timeout of `matrixkv ctl`.
 const CTL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -39,7 +39,7 @@ pub(super) struct Procedure {
 impl Procedure {
     /// Waits until no other procedure is in progress.
     pub async fn wait_for_turn(world: &World) {
-        wait_until(world, Duration::MAX, AGAIN, || world.procedure().is_none()).await;
+        wait_until(world, Duration::MAX, RETRY_DELAY, || world.procedure().is_none()).await;
     }
 
     /// Runs `steps` to completion in a task of their own.
@@ -57,7 +57,7 @@ impl Procedure {
     /// Records `why` the next step cannot be taken yet, and sleeps before the retry.
     pub async fn wait(&self, why: String) {
         self.world.agenda().procedure = Some(why);
-        self.world.sleep(AGAIN).await;
+        self.world.sleep(RETRY_DELAY).await;
     }
 
     /// Returns the next running node, round-robin.

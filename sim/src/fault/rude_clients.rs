@@ -71,7 +71,7 @@ impl RudeClients {
             if visit.is_calm {
                 visit.crowd().await;
             }
-            join_all(visit.manners().iter().map(|manner| visit.judge(manner))).await;
+            join_all(visit.behaviours().iter().map(|behaviour| visit.check(behaviour))).await;
         });
         visiting.await.expect("it does not panic");
     }
@@ -81,7 +81,7 @@ impl RudeClients {
 const SPARE_WAITS: Duration = Duration::from_secs(2);
 
 /// What one misbehaving client sends, and the expected outcome.
-struct Manner {
+struct Behaviour {
     name: &'static str,
     /// The pieces that the client sends, with a pause after each.
     pieces: Vec<String>,
@@ -94,8 +94,8 @@ struct Manner {
 }
 
 /// Returns a client that keeps its side open, and for which the node has no reason to wait.
-fn manner(name: &'static str, pieces: Vec<String>, status: Option<u16>) -> Manner {
-    Manner { name, pieces, hangs_up: false, status, waits: Duration::ZERO }
+fn behaviour(name: &'static str, pieces: Vec<String>, status: Option<u16>) -> Behaviour {
+    Behaviour { name, pieces, hangs_up: false, status, waits: Duration::ZERO }
 }
 
 struct Visit {
@@ -120,46 +120,52 @@ impl Visit {
         Visit { limits: world.config(node).limits, world, env, node, headers, is_calm }
     }
 
-    fn manners(&self) -> Vec<Manner> {
+    fn behaviours(&self) -> Vec<Behaviour> {
         let Limits { header_timeout, request_deadline, headers_max, header_bytes_max, body_bytes_max, .. } =
             self.limits;
         let get = format!("GET /get?key=rude HTTP/1.1\r\n{}", self.headers);
         let put = |length: usize| format!("PUT /kv/rude HTTP/1.1\r\n{}content-length: {length}\r\n\r\n", self.headers);
-        let mut manners = vec![
-            Manner { waits: header_timeout, ..manner("sends nothing", Vec::new(), None) },
-            Manner { waits: header_timeout, ..manner("does not end its headers", vec![get.clone()], None) },
-            Manner {
+        let mut behaviours = vec![
+            Behaviour { waits: header_timeout, ..behaviour("sends nothing", Vec::new(), None) },
+            Behaviour { waits: header_timeout, ..behaviour("does not end its headers", vec![get.clone()], None) },
+            Behaviour {
                 waits: request_deadline,
-                ..manner("does not end its body", vec![put(9), "half".into()], Some(408))
+                ..behaviour("does not end its body", vec![put(9), "half".into()], Some(408))
             },
-            Manner { hangs_up: true, ..manner("hangs up in its body", vec![put(9), "half".into()], Some(400)) },
-            Manner {
+            Behaviour { hangs_up: true, ..behaviour("hangs up in its body", vec![put(9), "half".into()], Some(400)) },
+            Behaviour {
                 hangs_up: true,
-                ..manner("closes its side after its request", vec![get.clone() + "\r\n"], Some(200))
+                ..behaviour("closes its side after its request", vec![get.clone() + "\r\n"], Some(200))
             },
-            manner("announces an endless body", vec![put(10 << 30)], Some(413)),
-            manner("sends its request in pieces", vec![get[..9].into(), get[9..].into(), "\r\n".into()], Some(200)),
-            manner("does not speak HTTP", vec!["\u{1}\u{2} hello\r\n\r\n".into()], Some(400)),
-            manner("sends too many headers", vec![format!("{get}{}\r\n", "a: b\r\n".repeat(headers_max))], Some(431)),
-            manner("sends an endless header", vec![format!("{get}a: {}", "b".repeat(header_bytes_max))], Some(431)),
+            behaviour("announces an endless body", vec![put(10 << 30)], Some(413)),
+            behaviour("sends its request in pieces", vec![get[..9].into(), get[9..].into(), "\r\n".into()], Some(200)),
+            behaviour("does not speak HTTP", vec!["\u{1}\u{2} hello\r\n\r\n".into()], Some(400)),
+            behaviour(
+                "sends too many headers",
+                vec![format!("{get}{}\r\n", "a: b\r\n".repeat(headers_max))],
+                Some(431),
+            ),
+            behaviour("sends an endless header", vec![format!("{get}a: {}", "b".repeat(header_bytes_max))], Some(431)),
         ];
         // Send an oversized body only in a calm cluster. It takes memory that other clients may need while faults delay
         // their requests.
         if self.is_calm {
             let too_long = vec![put(body_bytes_max + 1), "x".repeat(body_bytes_max + 1)];
-            manners.push(manner("sends too long a body", too_long, Some(413)));
+            behaviours.push(behaviour("sends too long a body", too_long, Some(413)));
         }
-        manners
+        behaviours
     }
 
-    async fn judge(&self, manner: &Manner) {
+    async fn check(&self, behaviour: &Behaviour) {
         let began = self.world.now();
-        let answer = within(&self.env, manner.waits + MARGIN * 2, self.behave(manner)).await.flatten();
+        let answer = within(&self.env, behaviour.waits + MARGIN * 2, self.behave(behaviour)).await.flatten();
         let took = self.world.now() - began;
         let is_right = match answer {
-            _ if self.is_calm => answer == Some(manner.status) && (manner.waits..manner.waits + MARGIN).contains(&took),
+            _ if self.is_calm => {
+                answer == Some(behaviour.status) && (behaviour.waits..behaviour.waits + MARGIN).contains(&took)
+            }
             // Under faults the node may be overloaded, may not know the user yet, or may have a clock that jumps.
-            Some(Some(status)) => Some(status) == manner.status || [401, 408, 503].contains(&status),
+            Some(Some(status)) => Some(status) == behaviour.status || [401, 408, 503].contains(&status),
             Some(None) | None => true,
         };
         if !is_right {
@@ -168,20 +174,20 @@ impl Visit {
                 Some(None) => "closes the connection".into(),
                 None => "has not answered".into(),
             };
-            self.complain(format!("{answer} after {}, to a client that {}", show::time(took), manner.name));
+            self.complain(format!("{answer} after {}, to a client that {}", show::time(took), behaviour.name));
         }
     }
 
     /// Plays one client, and returns the response's status. Returns `Some(None)` if the connection closes without a
     /// response, and `None` if connecting or hanging up fails.
-    async fn behave(&self, manner: &Manner) -> Option<Option<u16>> {
+    async fn behave(&self, behaviour: &Behaviour) -> Option<Option<u16>> {
         let mut stream = self.connect().await?;
-        for piece in &manner.pieces {
+        for piece in &behaviour.pieces {
             // Ignore write errors, because the node may respond and close before it has read everything.
             let _ = stream.write_all(piece.as_bytes()).await;
             self.env.sleep(MARGIN / 20).await;
         }
-        if manner.hangs_up {
+        if behaviour.hangs_up {
             stream.shutdown().await.ok()?;
         }
         Some(status(&mut stream).await)
@@ -201,7 +207,7 @@ impl Visit {
         for _ in 0..2 {
             let mut streams = join_all((0..most + TOO_MANY).map(|_| self.connect())).await;
             let head = format!("GET /health HTTP/1.1\r\n{}\r\n", self.headers);
-            self.judge(&manner("probes beside a crowd", vec![head], Some(200))).await;
+            self.check(&behaviour("probes beside a crowd", vec![head], Some(200))).await;
             let ends =
                 streams.iter_mut().flatten().map(|stream| within(&self.env, SPARE_WAITS + MARGIN / 4, status(stream)));
             let closed = join_all(ends).await.into_iter().flatten().count();

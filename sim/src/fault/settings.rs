@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The delay before a change is resent.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The maximum number of attempts to send a change.
 const TRIES_MAX: u64 = 6;
@@ -131,7 +131,7 @@ impl FaultType for Configure {
         let world = &site.cluster;
         for number in (site.number as u64..).take(TRIES_MAX as usize) {
             if self.send(world, number).await == Fate::Open {
-                world.sleep(AGAIN).await;
+                world.sleep(RETRY_DELAY).await;
                 continue;
             }
             site.report(Duration::ZERO, &format!("an administrator sets {}", self.words()));

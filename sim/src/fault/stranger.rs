@@ -16,7 +16,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::{
     Breakable, Drawn, FaultType, Injected, Site, SkipReason,
-    bad_frames::{hear, question},
+    bad_frames::{read_frame, routes_request},
     draw_node, pick, skip,
 };
 use crate::{
@@ -71,7 +71,7 @@ impl Stranger {
         if self.who == Who::HalfFrame {
             return Ok(stream);
         }
-        match within(env, PATIENCE, hear(&mut stream, &mut BytesMut::new())).await.flatten() {
+        match within(env, PATIENCE, read_frame(&mut stream, &mut BytesMut::new())).await.flatten() {
             Some(Frame::Refusal(_)) => site.cluster.record().count("strangers refused", 1),
             Some(answer) if is_in_a_cluster() => {
                 let message = format!("node{} let {} in, and answered {answer:?}", self.node, self.who);
@@ -137,5 +137,5 @@ fn words(who: Who) -> Vec<u8> {
         words.truncate(words.len() / 2);
         return words;
     }
-    [words, question(identity, Incarnation(1))].concat()
+    [words, routes_request(identity, Incarnation(1))].concat()
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use matrixkv::{api::operators::Admin, client::token_hash_hex, types::ShardId};
 use serde_json::json;
 
-use super::{AGAIN, BOUNDS, Disaster, GLANCE, PATIENCE};
+use super::{BOUNDS, Disaster, POLL_INTERVAL, RETRY_DELAY, SETUP_TIMEOUT};
 use crate::{
     check::Invariant,
     cluster::{Cluster, call::Call, wait_until},
@@ -58,11 +58,11 @@ impl Disaster {
             let user = json!({ "command": "put", "name": LEAVER, "role": "viewer", "token-sha256": hash });
             Call::post("/users", user).to(world, other).await;
         }
-        let until = world.now() + PATIENCE;
+        let until = world.now() + SETUP_TIMEOUT;
         world.agenda().clients_wait_until = until + AWAY * 2;
-        world.sleep(AGAIN).await;
+        world.sleep(RETRY_DELAY).await;
         let are_up = || away.iter().all(|node| world.state(*node) == State::Up);
-        if !wait_until(world, until, GLANCE, || are_up() && self.is_survivable(&[other], |_| true)).await {
+        if !wait_until(world, until, POLL_INTERVAL, || are_up() && self.is_survivable(&[other], |_| true)).await {
             world.agenda().clients_wait_until = Duration::ZERO;
             return None;
         }
@@ -90,7 +90,7 @@ impl Disaster {
     ) {
         let world = self.world.clone();
         if absence.is_renewed {
-            world.sleep(GLANCE).await;
+            world.sleep(POLL_INTERVAL).await;
             world.bring_back(absence.other);
         }
         let has_refused = self.change_cluster(absence).await;
@@ -132,7 +132,7 @@ impl Disaster {
 
     async fn ask_as_leaver(&self, node: usize) -> Option<u16> {
         let address = format!("{LEAVER}@{}", self.world.http_address(node));
-        Call::get("/metrics").at(&self.world, address, PATIENCE).await.status()
+        Call::get("/metrics").at(&self.world, address, SETUP_TIMEOUT).await.status()
     }
 
     /// Makes as many of the changes as the cluster accepts in time. Returns whether the other node rejects the removed
@@ -141,7 +141,7 @@ impl Disaster {
         let (world, other) = (self.world.clone(), absence.other);
         let until = world.now() + AWAY;
         while !self.find_store(other).await && world.now() < until {
-            world.sleep(AGAIN).await;
+            world.sleep(RETRY_DELAY).await;
         }
         Configure::set("max-pending-peer-count", "24").send(&world, other as u64).await;
         let removal = Call::post("/users", json!({ "command": "remove", "name": LEAVER }));
@@ -149,7 +149,7 @@ impl Disaster {
             && removal.to(&world, other).await.status() == Some(200)
             && self.ask_as_leaver(other).await == Some(401);
         while world.now() < until && !(self.split(BOUNDS[1]).await && self.write("new").await) {
-            world.sleep(AGAIN).await;
+            world.sleep(RETRY_DELAY).await;
         }
         has_refused
     }
@@ -174,7 +174,7 @@ impl Disaster {
                 let is_safe = shards.iter().all(|shard| self.is_kept(shard, &absence.lost));
                 are_up && has_policy && has_store && is_safe
             };
-            if wait_until(&world, world.now() + AGAIN, GLANCE, is_moment).await {
+            if wait_until(&world, world.now() + RETRY_DELAY, POLL_INTERVAL, is_moment).await {
                 return true;
             }
         }

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// How long `matrixkv ctl` waits for the preview to become final.
-const FINAL_PATIENCE: Duration = Duration::from_secs(5);
+const FINAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the administrator knows about the cluster.
 pub(super) struct Administrator {
@@ -53,7 +53,7 @@ impl Administrator {
                 && response.silent.is_empty()
             {
                 let is_final = response.shards.iter().all(|shard| shard.is_final);
-                if is_final || world.now() >= *first_at.get_or_insert(world.now()) + FINAL_PATIENCE {
+                if is_final || world.now() >= *first_at.get_or_insert(world.now()) + FINAL_TIMEOUT {
                     shards.retain(|shard| world.model().shards.iter().any(|after| after == shard));
                     return Preview { response, asked_at, shards };
                 }

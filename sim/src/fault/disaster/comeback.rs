@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{Disaster, GLANCE};
+use super::{Disaster, POLL_INTERVAL};
 use crate::{
     cluster::{Cluster, wait_until},
     env::KillKind,
@@ -24,16 +24,16 @@ const PAUSE: Duration = Duration::from_millis(1500);
 impl Disaster {
     /// Runs the outage and the restarts, unless a survivor fails to persist in time that the stores are gone. `pick`
     /// chooses the order and the delays.
-    pub(super) async fn bring_old_folders_back(&self, pick: usize) {
+    pub(super) async fn restart_from_old_directories(&self, pick: usize) {
         let world = &self.world;
         let nodes = 0..world.knobs().nodes;
-        let Some((lost, copies)) = &self.old_folders else { return };
+        let Some((lost, copies)) = &self.old_directories else { return };
         let (lost, mut survivors): (Vec<_>, Vec<_>) = nodes.clone().partition(|node| lost.contains(node));
         let is_moment = || {
             let are_up = world.nodes_in(State::Up).len() == nodes.len();
             are_up && survivors.iter().all(|node| world.model().folders.knows_as_gone(*node, &self.lost_stores))
         };
-        if survivors.is_empty() || !wait_until(world, world.now() + SAVED_WITHIN, GLANCE, is_moment).await {
+        if survivors.is_empty() || !wait_until(world, world.now() + SAVED_WITHIN, POLL_INTERVAL, is_moment).await {
             return;
         }
         for node in nodes {
@@ -59,7 +59,7 @@ impl Disaster {
             world.sleep(PAUSE).await;
         }
         copies.abandon().await;
-        world.sleep(GLANCE).await;
+        world.sleep(POLL_INTERVAL).await;
         lost.into_iter().for_each(|node| world.bring_back(node));
         world.record().count("returns of folders that were given up", 1);
     }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use madsim::task::spawn;
 use matrixkv::types::Shard;
 
-use super::{Disaster, Loss, PATIENCE, is_boundary_of_witness};
+use super::{Disaster, Loss, SETUP_TIMEOUT, is_boundary_of_witness};
 use crate::{cluster::Cluster, fault::merge};
 
 /// How often to poll for a merge in progress.
-const GLANCE: Duration = Duration::from_micros(500);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// The interval between the administrator's merge requests.
 const BETWEEN_MERGES: Duration = Duration::from_millis(700);
@@ -20,7 +20,7 @@ impl Disaster {
     /// Returns the nodes to destroy immediately, or `None` on timeout.
     pub(super) async fn wait_for_merge(&mut self, pick: usize) -> Option<Vec<usize>> {
         let world = self.world.clone();
-        let (until, mut next_merge) = (world.now() + PATIENCE * 2, world.now());
+        let (until, mut next_merge) = (world.now() + SETUP_TIMEOUT * 2, world.now());
         // Vary the delay into the merge. Otherwise the disaster would always hit its first step, the freeze.
         let step = (world.knobs().latency_max() + world.knobs().disk_latency.1) * (pick % 4) as u32 / 2;
         let mut merging_since = None;
@@ -38,7 +38,7 @@ impl Disaster {
                 next_merge = world.now() + BETWEEN_MERGES;
                 self.ask_for_merge();
             }
-            world.sleep(GLANCE).await;
+            world.sleep(POLL_INTERVAL).await;
         }
         None
     }

@@ -53,13 +53,13 @@ const BOUNDS: [&str; 3] = ["witness/", "witness/m", "witness0"];
 const KEYS: [&str; 2] = ["witness/a", "witness/z"];
 
 /// How often to poll for a moment at which the disaster can happen.
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The delay before a request is retried.
-const AGAIN: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// How long the fault tries to set up a special kind of loss before it falls back to a plain loss of the majority.
-const PATIENCE: Duration = Duration::from_secs(3);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a surviving node may be kept down while the administrator gives up the lost stores.
 const SURVIVOR_AWAY: Duration = Duration::from_secs(20);
@@ -106,7 +106,7 @@ struct Disaster {
     /// The stores whose data directories were destroyed.
     lost_stores: Vec<u64>,
     /// The nodes of those stores, and a forked world that keeps copies of their old data directories.
-    old_folders: Option<(Vec<usize>, World)>,
+    old_directories: Option<(Vec<usize>, World)>,
     /// The values of [`KEYS`].
     values: [Register<Option<String>>; 2],
     /// Every write to the witness that was acknowledged by this time must survive.
@@ -172,7 +172,7 @@ impl FaultType for LoseMajority {
         let files = world.disk(lost[0]).image();
         disaster.destroy(&lost);
         if pick % 4 == 1 && !world.knobs().old_builds {
-            set_aside(world, lost[0], &files);
+            quarantine(world, lost[0], &files);
         }
         world.agenda().clients_wait_until = Duration::ZERO;
         site.report(self.down, &format!("{} lose all that was on their disks", show::nodes(&lost)));
@@ -195,7 +195,7 @@ impl Disaster {
             world: world.clone(),
             stores: Vec::new(),
             lost_stores: Vec::new(),
-            old_folders: None,
+            old_directories: None,
             values,
             kept_until: Duration::ZERO,
             version: None,
@@ -203,7 +203,7 @@ impl Disaster {
         while disaster.stores.len() < world.knobs().nodes {
             match store_of(world, disaster.stores.len()).await {
                 Some(store) => disaster.stores.push(store),
-                None => world.sleep(AGAIN).await,
+                None => world.sleep(RETRY_DELAY).await,
             }
         }
         while probe::has_all_members(world).await.is_err()
@@ -211,7 +211,7 @@ impl Disaster {
             || !disaster.split(BOUNDS[2]).await
             || !disaster.write("old").await
         {
-            world.sleep(AGAIN).await;
+            world.sleep(RETRY_DELAY).await;
         }
         disaster
     }
@@ -283,7 +283,7 @@ impl Disaster {
     /// caller must destroy them before time advances.
     async fn wait_for_moment(&mut self, fault: &LoseMajority) -> Vec<usize> {
         let chosen = || self.choose(fault.pick, Loss::Majority).filter(|(lost, _)| self.is_survivable(lost, |_| true));
-        let chosen = retry(&self.world, Duration::MAX, GLANCE, || async { chosen().ok_or(()) });
+        let chosen = retry(&self.world, Duration::MAX, POLL_INTERVAL, || async { chosen().ok_or(()) });
         let (lost, _) = chosen.await.expect("it waits for ever");
         self.kept_until = self.world.now();
         lost
@@ -302,11 +302,11 @@ impl Disaster {
         if fault.loss == Loss::Behind {
             self.prepare_parting(fault.pick).await;
         }
-        let until = world.now() + PATIENCE;
+        let until = world.now() + SETUP_TIMEOUT;
         // Pause the clients, so that the lagging replica misses no writes to their shards.
         if fault.loss == Loss::Behind {
-            world.agenda().clients_wait_until = until + PATIENCE;
-            world.sleep(AGAIN).await;
+            world.agenda().clients_wait_until = until + SETUP_TIMEOUT;
+            world.sleep(RETRY_DELAY).await;
         }
         if is_all {
             self.spare_others(fault.pick).await;
@@ -314,7 +314,7 @@ impl Disaster {
         let is_survivable = |lost: &[usize]| self.is_survivable(lost, |shard| !is_all || !is_witness(shard));
         let choose = |pick| self.choose(pick, fault.loss).filter(|(lost, _)| is_survivable(lost));
         let choose_any = || async { (fault.pick..).take(self.stores.len()).find_map(choose).ok_or(()) };
-        let chosen = retry(&world, until, GLANCE, choose_any).await.ok();
+        let chosen = retry(&world, until, POLL_INTERVAL, choose_any).await.ok();
         let mut special = chosen.clone().map(|(lost, _)| (lost, None));
         self.kept_until = if is_all { Duration::ZERO } else { world.now() };
         if let Some((mut lost, behind)) = chosen.filter(|_| fault.loss == Loss::Behind) {
@@ -342,14 +342,14 @@ impl Disaster {
     /// can be destroyed right now. Otherwise leaves `behind` running and returns false.
     async fn leave_behind(&mut self, lost: &mut Vec<usize>, behind: usize, pick: usize) -> bool {
         let world = self.world.clone();
-        let until = world.now() + PATIENCE;
+        let until = world.now() + SETUP_TIMEOUT;
         if !world.kill(behind, KillKind::Process).await {
             return false;
         }
         let mut is_ready = false;
         while !is_ready && world.now() < until {
             is_ready = self.write("new").await && self.split(BOUNDS[1]).await;
-            world.sleep(GLANCE).await;
+            world.sleep(POLL_INTERVAL).await;
         }
         // Wait until Prophet knows of the split. The recovery would undo a split that only the lost nodes know, and the
         // range checker does not allow a split to be undone.
@@ -360,14 +360,15 @@ impl Disaster {
                 world.model().shards.descriptors().into_iter().find(|shard| shard.range.contains(KEYS[1].as_bytes()));
             let explain = Call::get(format!("/explain?shard={}", half.map_or(0, |half| half.id.0)));
             is_known = explain.to_any(&world, number).await.status() == Some(200);
-            world.sleep(GLANCE * 5).await;
+            world.sleep(POLL_INTERVAL * 5).await;
         }
         if is_known {
             self.part_halves(lost, behind, pick).await;
         }
         let lost = &*lost;
         let is_moment = || self.is_survivable(lost, |shard| !is_witness(shard));
-        if !is_known || !wait_until(&world, until.max(world.now()) + GLANCE * 10, GLANCE, is_moment).await {
+        if !is_known || !wait_until(&world, until.max(world.now()) + POLL_INTERVAL * 10, POLL_INTERVAL, is_moment).await
+        {
             world.net().set_bandwidth(behind, None);
             world.restart(behind);
             return false;
@@ -406,7 +407,7 @@ impl Disaster {
     fn destroy(&mut self, lost: &[usize]) {
         self.lost_stores.extend(lost.iter().map(|node| self.stores[*node]));
         let world = &self.world;
-        let (nodes, copies) = self.old_folders.get_or_insert_with(|| (Vec::new(), world.fork(0)));
+        let (nodes, copies) = self.old_directories.get_or_insert_with(|| (Vec::new(), world.fork(0)));
         if !nodes.is_empty() {
             // The directories that were copied earlier lack the promises that their nodes have made since.
             copies.intend(|intents| intents.past = Past::Forked);
@@ -454,7 +455,7 @@ impl Disaster {
         join(administrator.give_up_stores(procedure), returning).await;
         // Skip the check if a survivor was kept down, because Prophet may have replaced its replicas.
         if late.is_none() {
-            preview.judge(world, &self.lost_stores);
+            preview.check(world, &self.lost_stores);
         }
     }
 
@@ -480,7 +481,7 @@ impl Disaster {
         self.write_witness(procedure).await;
         // Divide `pick`, because its remainders already chose the lost nodes.
         if (pick / 5).is_multiple_of(2) {
-            self.bring_old_folders_back(pick).await;
+            self.restart_from_old_directories(pick).await;
         }
     }
 
@@ -518,7 +519,7 @@ impl Disaster {
 }
 
 /// Puts the old `files` of `node` into its empty data directory, named as if the node had quarantined them.
-fn set_aside(world: &World, node: usize, files: &Image) {
+fn quarantine(world: &World, node: usize, files: &Image) {
     let (disk, folder) = (world.disk(node), Path::new(STORE).parent().expect("it lies in a folder"));
     disk.put_back(files);
     disk.revive();

@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 
 use serde_json::json;
 
-use super::{Disaster, GLANCE, KEYS, PATIENCE, PICKS};
+use super::{Disaster, KEYS, PICKS, POLL_INTERVAL, SETUP_TIMEOUT};
 use crate::{
     cluster::{Cluster, call::Call},
     fault::Configure,
@@ -37,7 +37,7 @@ impl Disaster {
             return;
         }
         let (world, asked) = (&self.world, lost[0]);
-        world.agenda().clients_wait_until = world.now() + PATIENCE * 4;
+        world.agenda().clients_wait_until = world.now() + SETUP_TIMEOUT * 4;
         if pick >= PICKS * 3 / 4 {
             self.move_half(KEYS[0], lost, behind).await;
             return;
@@ -57,7 +57,7 @@ impl Disaster {
 
     /// Moves the shard of `key` off `behind` and off the first of `others`. Returns its voters' nodes if that succeeds.
     async fn move_half(&self, key: &str, others: &[usize], behind: usize) -> Option<Vec<usize>> {
-        let (world, until) = (&self.world, self.world.now() + PATIENCE * 2);
+        let (world, until) = (&self.world, self.world.now() + SETUP_TIMEOUT * 2);
         while world.now() < until {
             let half = world.model().shards.iter().find(|shard| shard.range.contains(key.as_bytes())).cloned()?;
             let voters = self.voters(&half);
@@ -73,7 +73,7 @@ impl Disaster {
             world.intend(|intents| intents.may_shrink.insert(half.id));
             let order = json!({ "command": command, "shard": half.id.0, "store": self.stores[node] });
             Call::post("/operators", order).to(world, others[0]).await;
-            world.sleep(GLANCE).await;
+            world.sleep(POLL_INTERVAL).await;
         }
         None
     }

@@ -26,7 +26,7 @@ pub(super) struct Preview {
 impl Preview {
     /// Checks the preview against the result of the recovery from the loss of the stores `lost`. Call it after the
     /// recovery has finished.
-    pub fn judge(&self, world: &World, lost: &[u64]) {
+    pub fn check(&self, world: &World, lost: &[u64]) {
         let observer = &world.record().observer;
         for shard in &self.shards {
             let is_recovered = observer.model().shards.is_recovered_since(shard);

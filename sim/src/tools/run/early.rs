@@ -14,12 +14,12 @@ use crate::{
 };
 
 /// When the history is first checked.
-const FIRST_LOOK: Duration = Duration::from_secs(6);
+const FIRST_CHECK: Duration = Duration::from_secs(6);
 
 /// Runs `course` until it ends or an invariant is violated.
 pub async fn until_violated(world: &World, plan: &Plan, course: impl Future<Output = ()>) {
     let record = world.record();
-    let (ledger, clocks, mut next) = (record.ledger.clone(), fast_clocks(plan), FIRST_LOOK);
+    let (ledger, clocks, mut next) = (record.ledger.clone(), fast_clocks(plan), FIRST_CHECK);
     record.judge_as_it_grows(Box::new(move |history| {
         let now = Duration::from_nanos(history.last()?.time);
         if now < next {

@@ -38,10 +38,10 @@ const RESTARTED_AFTER: Duration = Duration::from_secs(4);
 const RECONNECT: Duration = Duration::from_secs(5);
 
 /// Duration for a fault that must outlast its checks.
-const FOR_GOOD: Duration = Duration::from_secs(60);
+const FOREVER: Duration = Duration::from_secs(60);
 
 /// Polling interval for requests to a node.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Name of the counter of faults that passed this check.
 const HEALED: &str = "faults of connections that healed in time";
@@ -51,7 +51,7 @@ const HEALED: &str = "faults of connections that healed in time";
 pub(super) async fn demand_healing(world: &World, plan: &Plan, prober: &Prober) -> bool {
     let Some((number, fault)) = choose(world, plan).filter(|_| is_whole(world)) else { return true };
     let name = fault.name();
-    let Err(why) = judge(world, number, fault, prober).await else {
+    let Err(why) = inject_and_check(world, number, fault, prober).await else {
         world.record().count(HEALED, 1);
         return true;
     };
@@ -63,8 +63,8 @@ pub(super) async fn demand_healing(world: &World, plan: &Plan, prober: &Prober) 
 /// Picks a random connection fault of `plan`, and returns it with its index in the plan.
 fn choose(world: &World, plan: &Plan) -> Option<(usize, Fault)> {
     let again = |fault: &Fault| match fault.clone() {
-        Fault::CutLink(cut) => Some(CutLink { lasts: FOR_GOOD, ..cut }.into()),
-        Fault::BadNames(names) if names.kind == NamesDo::Slow => Some(BadNames { lasts: FOR_GOOD, ..names }.into()),
+        Fault::CutLink(cut) => Some(CutLink { lasts: FOREVER, ..cut }.into()),
+        Fault::BadNames(names) if names.kind == NamesDo::Slow => Some(BadNames { lasts: FOREVER, ..names }.into()),
         Fault::WrongAddress(wrong) => {
             Some(WrongAddress { lasts: RESTARTED_AFTER + diagnosis::bound(world.knobs()), ..wrong }.into())
         }
@@ -83,8 +83,8 @@ fn is_whole(world: &World) -> bool {
     (0..world.knobs().nodes).all(is_sound) && world.members().len() >= 3
 }
 
-async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober) -> Result<(), String> {
-    let (stays, is_cut) = (fault.lasts() == FOR_GOOD, matches!(fault, Fault::CutLink(_)));
+async fn inject_and_check(world: &World, number: usize, fault: Fault, prober: &Prober) -> Result<(), String> {
+    let (stays, is_cut) = (fault.lasts() == FOREVER, matches!(fault, Fault::CutLink(_)));
     let (network, drained) = (Network::default(), Drained::default());
     let site = Site { cluster: world.clone(), network, drained, number, name: fault.name() };
     let began = world.now();
@@ -93,17 +93,17 @@ async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober) -> R
         Fault::CutLink(cut) => (None, world.resolve(cut.node).map(|node| (node, cut.other))),
         _ => (None, None),
     };
-    let mut harm = spawn(async move { fault.simulate(&site).await });
+    let mut injection = spawn(async move { fault.simulate(&site).await });
     if let Some(node) = misaddressed {
         sleep(RESTARTED_AFTER).await;
         diagnosis::demand_address_named(world, node).await?;
     }
     if stays {
         // Give the fault time to begin, and the nodes that it restarts time to return.
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
         demand_service(world, prober, began).await?;
     } else {
-        _ = (&mut harm).await.expect("faults do not panic");
+        _ = (&mut injection).await.expect("faults do not panic");
         demand_service(world, prober, world.now()).await?;
     }
     if is_cut {
@@ -114,7 +114,7 @@ async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober) -> R
         diagnosis::demand_cut_named(world, node, if node == other { (node + 1) % world.knobs().nodes } else { other })
             .await?;
     }
-    harm.abort();
+    injection.abort();
     mend(world).await
 }
 
@@ -141,7 +141,7 @@ async fn demand_service(world: &World, prober: &Prober, from: Duration) -> Resul
 
 /// Waits until Prophet's leader responds to `node`, and has received a heartbeat from its store after `from`.
 async fn reach_prophet(world: &World, node: usize, from: Duration, until: Duration) -> Result<(), String> {
-    retry(world, until, AGAIN, || async {
+    retry(world, until, RETRY_DELAY, || async {
         let since = (world.now() - from).as_millis() as u64;
         let view = Call::get("/stores").to(world, node).await.json();
         let is_heard = |store: &Value| {

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Polling interval.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the time within which the status must report a lasting fault. It allows for stores to notice the silence,
 /// and for elections to finish.
@@ -32,7 +32,7 @@ pub(super) fn bound(knobs: &Knobs) -> Duration {
 /// healthy, unless the cluster can do without that node.
 pub(super) async fn demand_named(world: &World, asked: usize, faulty: usize) -> Result<(), String> {
     let (bound, name) = (bound(world.knobs()), Knobs::host(faulty));
-    retry(world, world.now() + bound, AGAIN, || async {
+    retry(world, world.now() + bound, RETRY_DELAY, || async {
         let called = health::ask(world, asked, None).await;
         let view = called.json();
         let problems = elements(&view["problems"]);
@@ -79,7 +79,7 @@ pub(super) async fn demand_cut_named(world: &World, one: usize, other: usize) ->
 pub(super) async fn demand_not_ready(world: &World, node: usize) -> Result<(), String> {
     let bound = bound(world.knobs());
     let refuses = || async { (Call::get("/ready").to(world, node).await.status() == Some(503)).ok_or(()) };
-    retry(world, world.now() + bound, AGAIN, refuses)
+    retry(world, world.now() + bound, RETRY_DELAY, refuses)
         .await
         .map_err(|()| format!("it is ready for {}", show::time(bound)))
 }
@@ -102,7 +102,8 @@ pub(super) async fn demand_redis_closed(world: &World, node: usize) -> Result<()
     let (env, address) = (world.watcher_env(), world.redis_address(node));
     // A node that has just lost its last replica notices the outage only after four unanswered heartbeats.
     let bound = bound(knobs) + RARE_HEARTBEAT * 4;
-    let is_closed = retry(world, world.now() + bound, AGAIN, || async { env.connect(&address).await.err().ok_or(()) });
+    let is_closed =
+        retry(world, world.now() + bound, RETRY_DELAY, || async { env.connect(&address).await.err().ok_or(()) });
     is_closed.await.map_err(|()| format!("its Redis port is open for {}", show::time(bound)))?;
     world.record().count("Redis ports closed", 1);
     Ok(())
@@ -116,7 +117,7 @@ pub(crate) async fn shorten_down_time(world: &World) {
     let held_down = || world.model().tally.stores_down;
     let before = held_down();
     Configure::set("max-container-down-time", "2s").send(world, world.knobs().seed).await;
-    sleep(world.knobs().store_heartbeat + AGAIN).await;
+    sleep(world.knobs().store_heartbeat + RETRY_DELAY).await;
     if held_down() > before {
         world.misleads("a shorter down-time makes a healthy store Down".into());
     }

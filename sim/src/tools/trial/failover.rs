@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How often to poll the leaders.
-const GLANCE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How many times to wait for leadership changes to stop before the fault is injected anyway.
 const SETTLING_TRIES: usize = 100;
@@ -36,7 +36,7 @@ const SETTLING_TRIES: usize = 100;
 const OLD_SHARE: f64 = 0.8;
 
 /// Duration for a fault that must outlast its checks.
-const FOR_GOOD: Duration = Duration::from_secs(3600);
+const FOREVER: Duration = Duration::from_secs(3600);
 
 /// Maximum time for which clients write through the other nodes while one node shuts down.
 const WRITES_BESIDE_STOP: Duration = Duration::from_secs(10);
@@ -132,18 +132,19 @@ impl Trial {
         // The bursts cover the whole time for which a leader can survive without a majority.
         let (holds, after, every) = (Duration::ZERO, timeout / 3, timeout * 2 / 3);
         let old = OldMessages { node, share: OLD_SHARE, holds, meanwhile: Meanwhile::Connected, after, every };
-        let (plan, now, cut_off) = (Plan::empty(FOR_GOOD), Duration::ZERO, Isolate { node, lasts: FOR_GOOD });
+        let (plan, now, cut_off) = (Plan::empty(FOREVER), Duration::ZERO, Isolate { node, lasts: FOREVER });
         // A paused node resumes in isolation, after the others have had time to take over and to write.
         let lasts = timeout * 5 / 2;
         match self.fault {
             LastFault::Isolate => plan.with(now, cut_off).with(now, old),
-            LastFault::Pause => {
-                plan.with(now, Pause { node, lasts }).with(lasts - GLANCE, cut_off).with(lasts + GLANCE, old)
-            }
-            LastFault::Kill => plan.with(now, Kill { node, down: FOR_GOOD }),
-            LastFault::Stop => plan.with(now, Restart { node, down: FOR_GOOD }),
-            LastFault::PowerLoss => plan.with(now, PowerLoss { node, down: FOR_GOOD }),
-            LastFault::HungDisk => plan.with(now, DiskStall { node, lasts: FOR_GOOD }),
+            LastFault::Pause => plan
+                .with(now, Pause { node, lasts })
+                .with(lasts - POLL_INTERVAL, cut_off)
+                .with(lasts + POLL_INTERVAL, old),
+            LastFault::Kill => plan.with(now, Kill { node, down: FOREVER }),
+            LastFault::Stop => plan.with(now, Restart { node, down: FOREVER }),
+            LastFault::PowerLoss => plan.with(now, PowerLoss { node, down: FOREVER }),
+            LastFault::HungDisk => plan.with(now, DiskStall { node, lasts: FOREVER }),
         }
     }
 
@@ -153,7 +154,7 @@ impl Trial {
         let (world, words) = (&self.world, format!("a scan through node{node}"));
         sleep(world.knobs().election_timeout() / 2).await;
         let scan = || async { (Call::get("/scan").to(world, node).await.status() == Some(200)).ok_or(()) };
-        retry(world, until, GLANCE, scan).await.map_err(|()| format!("{words} is not served"))?;
+        retry(world, until, POLL_INTERVAL, scan).await.map_err(|()| format!("{words} is not served"))?;
         Ok(Served { words, at: world.now(), unanswered: Duration::ZERO })
     }
 
@@ -243,11 +244,11 @@ impl Trial {
         let mut terms = led.clone();
         terms.remove(&ShardId::METADATA);
         loop {
-            sleep(GLANCE).await;
+            sleep(POLL_INTERVAL).await;
             for (shard, leader) in self.world.model().leaders() {
                 if let Some(term) = terms.get_mut(&shard).filter(|term| **term < leader.term) {
                     *term = leader.term;
-                    elections.push(self.world.now() - GLANCE);
+                    elections.push(self.world.now() - POLL_INTERVAL);
                 }
             }
         }
@@ -260,7 +261,7 @@ impl Trial {
             // Take the time before sleeping. A leader seen at the next poll may have been elected at any moment after
             // this one.
             let waited = self.world.now() - began;
-            sleep(GLANCE).await;
+            sleep(POLL_INTERVAL).await;
             led.retain(|shard, _| !self.world.model().shards.is_absorbed(*shard));
             for (shard, Leadership { node, term }) in self.world.model().leaders() {
                 let Some(before) = led.get(&shard) else { continue };

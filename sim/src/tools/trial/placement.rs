@@ -31,7 +31,7 @@ use crate::{
 /// Fraction of the runs with spare nodes that get a random change.
 const SHARE: f64 = 0.4;
 /// How often to poll the shards.
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A cluster is stable after this many heartbeats without a change.
 const CALM_HEARTBEATS: u32 = 4;
 /// Percentage of a full disk that other programs use. It is above `low-space-ratio`.
@@ -243,7 +243,7 @@ impl PlacementChecker<'_> {
                 let why = obstacle.unwrap_or_else(|| "replicas keep moving".into());
                 return Err(format!("for {} {why}", show::time(World::SETTLES_WITHIN)));
             }
-            sleep(GLANCE).await;
+            sleep(POLL_INTERVAL).await;
             if !world.model().shards.iter().eq(&shards) {
                 (changed, shards) = (world.now(), world.model().shards.descriptors());
                 // Require only as many zones as at the start. A drain may have left a zone empty, and shards then

@@ -24,7 +24,7 @@ use crate::{
 const FIRST_OPERATION: u64 = 10_000;
 
 /// Delay before retrying a failed request.
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Number of concurrent requests through a node whose request limit is deliberately low.
 const FEW_REQUESTS: usize = 4;
@@ -104,7 +104,7 @@ impl Prober {
                 if matches!(answered, Err(Error::Unknown(_))) && took < self.world.knobs().request_deadline / 2 {
                     return Err(format!("a write of {} through node{node} has an unknown outcome", self.words(&key)));
                 }
-                self.world.sleep(AGAIN).await;
+                self.world.sleep(RETRY_DELAY).await;
             }
             Ok(())
         };
@@ -138,7 +138,7 @@ impl Prober {
                     Err(Error::Unknown(_)) => _ = unanswered.get_or_insert(self.world.now() - asked_at),
                     _ => {}
                 }
-                self.world.sleep(AGAIN).await;
+                self.world.sleep(RETRY_DELAY).await;
             }
         }
         let served = Served { words, at: self.world.now(), unanswered: unanswered.unwrap_or_default() };

@@ -6,7 +6,7 @@ use std::{num::NonZeroU64, time::Duration};
 use madsim::time::sleep;
 
 use super::{
-    Broken,
+    Failure,
     damage::COLD_VALUES,
     last_copy::demand_whole,
     load::{Load, VALUE_BYTES},
@@ -22,13 +22,13 @@ use crate::{
 
 /// Bytes per second. At this rate the snapshot takes longer than several verifications.
 const BANDWIDTH: Option<NonZeroU64> = NonZeroU64::new(200_000);
-const GLANCE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time allowed for a flush. Until the flush ends, a value is read from memory and counts as still being written.
 const FLUSH_TIME: Duration = Duration::from_secs(2);
 
 /// Sends a snapshot to a new replica on `node` over a slow link, and flips a bit in the first value that is flushed.
 /// Checks that no verification passes before that value is repaired.
-pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
+pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Failure> {
     let (world, knobs) = (&load.world, load.world.knobs());
     // The other nodes must be able to continue without this one.
     if knobs.nodes < 3 || knobs.prophet_nodes < 3 {
@@ -47,7 +47,7 @@ pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
     world.restart(node);
 
     let place = || load.place(node, first);
-    wait_until(world, world.now() + World::SETTLES_WITHIN, GLANCE, || place().is_some()).await;
+    wait_until(world, world.now() + World::SETTLES_WITHIN, POLL_INTERVAL, || place().is_some()).await;
     sleep(FLUSH_TIME).await;
     world.intend(|intents| intents.damage.arriving = Some(node));
     world.rot(node, place().ok_or((Invariant::Recovery, format!("node{node} gets no new replica of {shard}")))?);

@@ -15,7 +15,7 @@ use matrixkv::{
 use serde_json::json;
 
 use super::{
-    Broken,
+    Failure,
     load::{Load, VALUE_BYTES},
     recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN},
 };
@@ -40,13 +40,13 @@ pub(super) const COLD_VALUES: u64 = 256;
 const LONG_KEYS: u64 = 700;
 const LONG_KEY_BYTES: usize = 3000;
 /// How often to poll a disk for the moment of a power cut.
-const GLANCE: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Approximate number of disk operations in a start that quarantines files and creates new ones.
-const SET_ASIDE_OPERATIONS: u64 = 30;
+const QUARANTINE_OPERATIONS: u64 = 30;
 
 /// Flips a bit in three values on each of `count` nodes, starting at `first`, and checks that they are repaired. One
 /// value is read, one is needed by a write, and no client requests the third. Each value keeps two intact copies.
-pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
+pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Result<(), Failure> {
     let (world, nodes) = (&load.world, load.world.knobs().nodes);
     let mut rng = seeded_rng(world.knobs().seed, "power cuts in repairs");
     load.write(0..COLD_VALUES, VALUE_BYTES).await?;
@@ -82,7 +82,7 @@ pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Re
 }
 
 /// Flips a bit in a page on each of `count` nodes at once, starting at `first`, and checks that the nodes are refilled.
-pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
+pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<(), Failure> {
     let (world, all) = (&load.world, load.world.knobs().nodes);
     let mut rng = seeded_rng(world.knobs().seed, "power cuts in refills");
     load.write(0..COLD_VALUES, VALUE_BYTES).await?;
@@ -90,15 +90,15 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
     let is_over = SignalSender::new();
     for &node in &nodes {
         let number = rng.below(COLD_VALUES / 2);
-        spoil_page(load, node, number).await;
+        corrupt_page(load, node, number).await;
         drop(spawn(use_key(Load::new(world, node), node, number, is_over.signal())));
     }
     let mut supervisors = Vec::new();
     for &node in &nodes {
         world.restart(node);
-        let (own, disk, operation) = (world.clone(), world.disk(node), rng.between(1, SET_ASIDE_OPERATIONS));
+        let (own, disk, operation) = (world.clone(), world.disk(node), rng.between(1, QUARANTINE_OPERATIONS));
         let arm = spawn(async move {
-            wait_until(&own, Duration::MAX, GLANCE, || disk.has_file(GIVEN_UP)).await;
+            wait_until(&own, Duration::MAX, POLL_INTERVAL, || disk.has_file(GIVEN_UP)).await;
             disk.arm_crash(operation);
         });
         supervisors.push((node, arm, restart_after_power_cut(world, node)));
@@ -125,7 +125,7 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
 
 /// Checks that the corrupt `node` does not crash-loop while the majority needs it, because the other corrupt nodes are
 /// still down. Once it has hit the corrupt page, no request may make it read that page again.
-async fn demand_stay(world: &World, node: usize) -> Result<(), Broken> {
+async fn demand_stay(world: &World, node: usize) -> Result<(), Failure> {
     sleep(GRACE).await;
     let before = world.incarnation(node);
     sleep(GRACE * 2).await;
@@ -137,7 +137,7 @@ async fn demand_stay(world: &World, node: usize) -> Result<(), Broken> {
 }
 
 /// Kills `node`, and flips a bit in the page that holds the key with this `number`.
-pub(super) async fn spoil_page(load: &Load, node: usize, number: u64) {
+pub(super) async fn corrupt_page(load: &Load, node: usize, number: u64) {
     load.world.kill(node, KillKind::Process).await;
     let place = page_of(&load.world, node, load.key(number).as_bytes()).expect("the disk was sound");
     assert!(load.world.spoil(node, STORE, Some(place.expect("the key is in the tree"))));
@@ -161,7 +161,7 @@ async fn use_key(load: Load, node: usize, number: u64, is_over: Signal) {
 
 /// Flips a bit in a page of `node` while it runs, and checks that no verification passes while the disk still has the
 /// corrupt page.
-pub(super) async fn rewrite(load: &Load, node: usize) -> Result<(), Broken> {
+pub(super) async fn rewrite(load: &Load, node: usize) -> Result<(), Failure> {
     let (world, disk) = (&load.world, load.world.disk(node));
     let key = |number| format!("{}-{}", load.key(number), "k".repeat(LONG_KEY_BYTES));
     for number in 0..LONG_KEYS {
@@ -204,16 +204,16 @@ fn page_of(world: &World, node: usize, key: &[u8]) -> Result<Option<std::ops::Ra
 fn restart_after_power_cut(world: &World, node: usize) -> JoinHandle<()> {
     let world = world.clone();
     spawn(async move {
-        wait_until(&world, Duration::MAX, GLANCE, || world.disk(node).crashed()).await;
+        wait_until(&world, Duration::MAX, POLL_INTERVAL, || world.disk(node).crashed()).await;
         world.kill(node, KillKind::Power).await;
         world.record().count("power cuts in repairs", 1);
-        sleep(GLANCE * 10).await;
+        sleep(POLL_INTERVAL * 10).await;
         world.restart(node);
     })
 }
 
 async fn end_power_cuts(world: &World, node: usize, supervisor: JoinHandle<()>) {
     world.disk(node).disarm();
-    sleep(GLANCE * 20).await;
+    sleep(POLL_INTERVAL * 20).await;
     supervisor.abort();
 }

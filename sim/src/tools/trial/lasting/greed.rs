@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all};
 use madsim::time::sleep;
 
 use super::{
-    Broken,
+    Failure,
     load::{Load, Sample},
     service::{demand_all_done, demand_latency},
 };
@@ -22,7 +22,7 @@ const FEW: usize = 4;
 const MEASURED: Duration = Duration::from_secs(4);
 const WRITE_INTERVAL: Duration = Duration::from_millis(40);
 
-pub(super) async fn demand_fairness(load: &Load, clients: usize) -> Result<(), Broken> {
+pub(super) async fn demand_fairness(load: &Load, clients: usize) -> Result<(), Failure> {
     let world = &load.world;
     let filled = load.steady((0..KEYS).map(|number| load.put(number, VALUE_BYTES)), Duration::from_millis(2)).await;
     demand_all_done(&filled, "before that")?;
@@ -32,7 +32,7 @@ pub(super) async fn demand_fairness(load: &Load, clients: usize) -> Result<(), B
 }
 
 /// Measures small writes while `clients` clients scan. Scans may be rejected, but at least one must be served.
-async fn write_beside(load: &Load, clients: usize) -> Result<Vec<Sample>, Broken> {
+async fn write_beside(load: &Load, clients: usize) -> Result<Vec<Sample>, Failure> {
     let until = load.world.now() + MEASURED;
     let list = async |client: usize| {
         let mut served = 0;

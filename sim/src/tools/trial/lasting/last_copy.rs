@@ -7,8 +7,8 @@ use matrixkv::engine::Table;
 use serde_json::json;
 
 use super::{
-    Broken,
-    damage::{COLD_VALUES, refill, spoil_page},
+    Failure,
+    damage::{COLD_VALUES, corrupt_page, refill},
     load::{Load, VALUE_BYTES},
     loss::{delete_lost, destroy},
     recovery::GRACE,
@@ -26,13 +26,13 @@ use crate::{
     world::World,
 };
 
-const VALUES_ASIDE: &str = "/data/matrixkv/damaged-1.store.values";
+const QUARANTINED_VALUES: &str = "/data/matrixkv/damaged-1.store.values";
 /// Polling interval, which is shorter than a verification.
-const GLANCE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Corrupts a value on all nodes except the one after `first`, and injects the fault `harm` into that node, which holds
 /// the last intact copy. Checks that the value is restored.
-pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), Broken> {
+pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), Failure> {
     let (world, keeper) = (&load.world, (first + 1) % load.world.knobs().nodes);
     if harm == Keeper::Behind {
         world.disk(keeper).fill_up(world.knobs().disk_reserve() / 4);
@@ -59,7 +59,7 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
             sleep(GRACE).await;
         }
         Keeper::Refilled => {
-            spoil_page(load, keeper, number).await;
+            corrupt_page(load, keeper, number).await;
             world.restart(keeper);
         }
         Keeper::SetAside => outlast_damage(load, keeper, number).await?,
@@ -80,16 +80,16 @@ async fn insist_on_deletion(load: &Load, number: u64, node: usize) {
 
 /// Checks that `keeper` retains its quarantined files while the other copies are corrupt: the value `number` on all
 /// other nodes, and one more value on each of them.
-async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), Broken> {
+async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), Failure> {
     let world = &load.world;
     let others: Vec<_> = (0..world.knobs().nodes).filter(|node| *node != keeper).collect();
-    let has_files_aside = || world.disk(keeper).has_file(VALUES_ASIDE);
-    spoil_page(load, keeper, number).await;
+    let has_files_aside = || world.disk(keeper).has_file(QUARANTINED_VALUES);
+    corrupt_page(load, keeper, number).await;
     world.restart(keeper);
     // The verification makes the node read its corrupt page.
     tokio::select! {
         biased;
-        _ = wait_until(world, Duration::MAX, GLANCE, has_files_aside) => {}
+        _ = wait_until(world, Duration::MAX, POLL_INTERVAL, has_files_aside) => {}
         whole = demand_whole(world) => {
             world.record().skip("set-aside", "the page was rewritten or freed before it was read");
             return whole;
@@ -111,7 +111,7 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), B
             world.kill(others[0], KillKind::Process).await;
             world.restart(others[0]);
         }
-        sleep(GLANCE).await;
+        sleep(POLL_INTERVAL).await;
     }
     world.record().count("files that stayed aside until all values were repaired", 1);
     match verification::damaged_value(world) {
@@ -132,7 +132,7 @@ async fn is_verifying(world: &World, node: usize) -> bool {
 
 /// Corrupts values in each shard on `node`, twice, and then removes a row. Checks that the slow background scrub
 /// repairs them, because nothing else can notice.
-pub(super) async fn scrub(load: &Load, node: usize) -> Result<(), Broken> {
+pub(super) async fn scrub(load: &Load, node: usize) -> Result<(), Failure> {
     let world = &load.world;
     load.write(0..COLD_VALUES, VALUE_BYTES).await?;
     // The second round can only be found by a later pass of the scrub.
@@ -149,14 +149,14 @@ pub(super) async fn scrub(load: &Load, node: usize) -> Result<(), Broken> {
 
 /// Has nodes [refilled](refill). Then checks that a replica is rebuilt while one store is gone and there is no spare
 /// one.
-pub(super) async fn refill_and_rebuild(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
+pub(super) async fn refill_and_rebuild(load: &Load, first: usize, count: usize) -> Result<(), Failure> {
     refill(load, first, count).await?;
     lose_row(load, first, Some(Call::post("/verify", json!({})))).await
 }
 
 /// Deletes a row on `node` in a way that leaves the disk's checksums valid. Checks that its replica is rebuilt, at the
 /// latest after the request `trigger`.
-async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(), Broken> {
+async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(), Failure> {
     let world = &load.world;
     let number = seeded_rng(world.knobs().seed, "lost row").below(COLD_VALUES);
     world.kill(node, KillKind::Process).await;
@@ -180,7 +180,7 @@ async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(),
     if is_rebuilt.await { load.read_everywhere([number]).await } else { Ok(()) }
 }
 
-pub(super) async fn demand_whole(world: &World) -> Result<(), Broken> {
+pub(super) async fn demand_whole(world: &World) -> Result<(), Failure> {
     let broken = |why| (Invariant::Recovery, why);
     verification::wait_until_sound(world, World::SETTLES_WITHIN).await.map_err(broken)?;
     probe::wait_until_fully_replicated(world, world.now() + World::SETTLES_WITHIN).await.map(drop).map_err(broken)

@@ -9,7 +9,7 @@ use matrixkv::{
     types::ShardId,
 };
 
-use super::Broken;
+use super::Failure;
 use crate::{
     check::{Invariant, sums::VALUES},
     cluster::{
@@ -33,7 +33,7 @@ const TRAVEL_MAX: Duration = Duration::from_secs(1);
 /// A client that sends requests through the healthy nodes.
 pub(super) struct Load {
     pub world: World,
-    sound: Vec<usize>,
+    healthy: Vec<usize>,
 }
 
 /// One request, with its response and latency.
@@ -45,7 +45,7 @@ pub(super) struct Sample {
 
 impl Load {
     pub fn new(world: &World, faulty: usize) -> Self {
-        Load { world: world.clone(), sound: (0..world.knobs().nodes).filter(|node| *node != faulty).collect() }
+        Load { world: world.clone(), healthy: (0..world.knobs().nodes).filter(|node| *node != faulty).collect() }
     }
 
     /// Returns the key with this `number`. It sorts right after a register's key, and so lies in that register's shard.
@@ -99,7 +99,7 @@ impl Load {
     /// Sends `call` once, through the healthy node that `turn` selects.
     pub async fn send(&self, call: Call, turn: u64) -> Sample {
         let (world, began) = (&self.world, self.world.now());
-        let address = world.client_address(self.sound[turn as usize % self.sound.len()]);
+        let address = world.client_address(self.healthy[turn as usize % self.healthy.len()]);
         let called = call.at(world, address, world.knobs().request_deadline + TRAVEL_MAX).await;
         Sample { call, called, took: world.now() - began }
     }
@@ -112,7 +112,7 @@ impl Load {
     }
 
     /// Retries `call` until it succeeds or times out.
-    pub async fn insist(&self, call: Call) -> Result<(), Broken> {
+    pub async fn insist(&self, call: Call) -> Result<(), Failure> {
         let until = self.world.now() + WRITE_WITHIN;
         for turn in 0.. {
             let sample = self.send(call.clone(), turn).await;
@@ -129,7 +129,7 @@ impl Load {
     }
 
     /// Writes values of `bytes` bytes to the keys with these `numbers`, one after the other.
-    pub async fn write(&self, numbers: impl Iterator<Item = u64>, bytes: u64) -> Result<(), Broken> {
+    pub async fn write(&self, numbers: impl Iterator<Item = u64>, bytes: u64) -> Result<(), Failure> {
         for number in numbers {
             self.insist(self.put(number, bytes)).await?;
         }
@@ -137,7 +137,7 @@ impl Load {
     }
 
     /// Reads each of these long values through each node, and fails at the first response that lacks the value.
-    pub async fn read_everywhere(&self, numbers: impl IntoIterator<Item = u64>) -> Result<(), Broken> {
+    pub async fn read_everywhere(&self, numbers: impl IntoIterator<Item = u64>) -> Result<(), Failure> {
         for number in numbers {
             self.demand_value(number, Some(&Self::value(number, VALUE_BYTES))).await?;
         }
@@ -145,7 +145,7 @@ impl Load {
     }
 
     /// Checks without retrying that each node returns `value` for this key, or reports it missing if `value` is `None`.
-    pub async fn demand_value(&self, number: u64, value: Option<&str>) -> Result<(), Broken> {
+    pub async fn demand_value(&self, number: u64, value: Option<&str>) -> Result<(), Failure> {
         let (world, call) = (&self.world, self.get(number));
         for node in 0..world.knobs().nodes {
             let called = call.to(world, node).await;
@@ -161,7 +161,7 @@ impl Load {
     }
 
     /// Repeats verification until it finds no corruption, for at most `limit`.
-    pub async fn verify(&self, limit: Duration) -> Result<(), Broken> {
+    pub async fn verify(&self, limit: Duration) -> Result<(), Failure> {
         verification::wait_until_sound(&self.world, limit).await.map_err(|why| (Invariant::Recovery, why))
     }
 

@@ -8,7 +8,7 @@ use matrixkv::{api::status::Problem, types::abbreviate_key};
 use serde_json::json;
 
 use super::{
-    Broken,
+    Failure,
     damage::COLD_VALUES,
     load::{Load, VALUE_BYTES},
     recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN},
@@ -22,7 +22,7 @@ use crate::{
     world::World,
 };
 
-const GLANCE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The remedy that the status suggests for lost values.
 const DELETE_LOST: &str = "`matrixkv ctl verify --delete-lost`";
 /// The text that is appended to a lost value.
@@ -33,7 +33,7 @@ const BACKLOG_VALUES: usize = 16;
 /// Corrupts four values on all nodes. One is read and overwritten, one is deleted, and one is found only by a
 /// verification. With `stalls`, a committed write needs the fourth. The node `first` loses power after the corruption
 /// is detected.
-pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(), Broken> {
+pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(), Failure> {
     let world = &load.world;
     load.write(0..COLD_VALUES + world.knobs().keys as u64, VALUE_BYTES).await?;
     // Choose among the older values, which have been flushed.
@@ -79,7 +79,7 @@ fn nodes(world: &World) -> Range<usize> {
 }
 
 /// Flips a bit in each copy of a value on these nodes, after the value's marker.
-pub(super) fn destroy(world: &World, number: u64, nodes: impl Iterator<Item = usize>) -> Result<(), Broken> {
+pub(super) fn destroy(world: &World, number: u64, nodes: impl Iterator<Item = usize>) -> Result<(), Failure> {
     let marker = Load::marker(number);
     for node in nodes {
         let content = world.disk(node).content(VALUES).unwrap_or_default();
@@ -95,7 +95,7 @@ pub(super) fn destroy(world: &World, number: u64, nodes: impl Iterator<Item = us
 
 /// Checks that each node soon rejects a read of the value with an error that names its key, and that none gives a
 /// definite response meanwhile.
-async fn demand_named(load: &Load, number: u64) -> Result<(), Broken> {
+async fn demand_named(load: &Load, number: u64) -> Result<(), Failure> {
     let (world, call, key) = (&load.world, load.get(number), load.key(number));
     let words = format!("\"{}\" is damaged on all its replicas", abbreviate_key(key.as_bytes()));
     let is_named = |called: &Called| called.json()["error"].as_str().is_some_and(|error| error.contains(&words));
@@ -110,14 +110,14 @@ async fn demand_named(load: &Load, number: u64) -> Result<(), Broken> {
                 let invariant = if called.is_undecided() { Invariant::Recovery } else { Invariant::Durable };
                 return Err((invariant, format!("node{node} answers {call} with {called}")));
             }
-            sleep(GLANCE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
 }
 
 /// Checks that a split at the key of a value that is known to be lost is rejected.
-async fn demand_no_split(load: &Load, number: u64) -> Result<(), Broken> {
+async fn demand_no_split(load: &Load, number: u64) -> Result<(), Failure> {
     let sample = load.send(Call::post("/split", json!({ "key": load.key(number) })), 0).await;
     match sample.is_done() {
         true => Err((Invariant::Recovery, format!("{} is done beside a lost value", sample.call))),
@@ -127,7 +127,7 @@ async fn demand_no_split(load: &Load, number: u64) -> Result<(), Broken> {
 
 /// Appends to a value whose corruption no request has revealed yet. Returns false if the append is rejected, which can
 /// happen if a scrub has found the corruption.
-async fn append(load: &Load, number: u64) -> Result<bool, Broken> {
+async fn append(load: &Load, number: u64) -> Result<bool, Failure> {
     let step = json!({ "op": "append", "key": load.key(number), "value": SUFFIX });
     let sample = load.send(Call::post("/txn", json!({ "then": [step] })), 0).await;
     match sample.called.fate(load.world.now()) {
@@ -138,7 +138,7 @@ async fn append(load: &Load, number: u64) -> Result<bool, Broken> {
 
 /// Returns whether an append to this value, whose outcome is unknown, has stopped its shard. If it has, the status must
 /// report that.
-async fn has_stopped(load: &Load, number: u64) -> Result<bool, Broken> {
+async fn has_stopped(load: &Load, number: u64) -> Result<bool, Failure> {
     let (world, until) = (&load.world, load.world.now() + GRACE);
     let is_stop = |problem: &Problem| problem.what.contains("has stopped") && problem.remedy.contains(DELETE_LOST);
     while !load.problems().await.unwrap_or_default().iter().any(is_stop) {
@@ -153,7 +153,7 @@ async fn has_stopped(load: &Load, number: u64) -> Result<bool, Broken> {
                 }
             };
         }
-        sleep(GLANCE).await;
+        sleep(POLL_INTERVAL).await;
     }
     world.record().count("shards that stopped at a lost value", 1);
     Ok(true)
@@ -167,7 +167,7 @@ fn neighbours(world: &World, number: u64) -> impl Iterator<Item = u64> + use<> {
 
 /// Deletes the lost value at which a shard has stopped, and no other. The leader resumes, and its followers need a
 /// snapshot, which runs into the shard's other lost value. Clients write meanwhile.
-async fn resume_stopped_shard(load: &Load, number: u64) -> Result<(), Broken> {
+async fn resume_stopped_shard(load: &Load, number: u64) -> Result<(), Failure> {
     load.insist(delete_lost()).await?;
     let backlog = neighbours(&load.world, number).take(BACKLOG_VALUES);
     load.steady(backlog.map(|number| load.put(number, VALUE_BYTES)), WRITE_INTERVAL_MIN * 10).await;
@@ -180,12 +180,12 @@ pub(super) fn delete_lost() -> Call {
 
 /// Starts a verification, and deletes the lost keys whenever the status advises it, until the keys `numbers` are served
 /// again.
-async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Broken> {
+async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Failure> {
     let (world, until) = (&load.world, load.world.now() + HEALS_WITHIN);
     load.insist(Call::post("/verify", json!({}))).await?;
     for number in numbers {
         loop {
-            sleep(GLANCE).await;
+            sleep(POLL_INTERVAL).await;
             let problems = load.problems().await.unwrap_or_default();
             if problems.iter().any(|problem| problem.remedy.contains(DELETE_LOST)) {
                 load.insist(delete_lost()).await?;

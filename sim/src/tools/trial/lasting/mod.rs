@@ -27,7 +27,7 @@ const WAITS_PER_RUN: u32 = 9;
 const NOTICED_ROUND_TRIP: Duration = Duration::from_millis(100);
 
 /// A violated invariant and its description.
-type Broken = (Invariant, String);
+type Failure = (Invariant, String);
 
 /// Injects `fault` into a calm cluster in which each node has every shard, and checks how the cluster copes.
 pub(crate) async fn endure(world: &World, fault: LastingFault) {

@@ -4,7 +4,7 @@
 use std::{num::NonZeroU64, time::Duration};
 
 use super::{
-    Broken,
+    Failure,
     administrator::follow_status,
     load::{Load, VALUE_BYTES},
 };
@@ -38,7 +38,7 @@ pub(super) const HEALS_WITHIN: Duration = Duration::from_secs(60);
 
 /// Makes `node` miss writes, restarts it behind a slow link while clients keep writing, and checks the time and bytes
 /// that it takes to catch up.
-pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_bytes: u64) -> Result<(), Broken> {
+pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_bytes: u64) -> Result<(), Failure> {
     let (world, missed) = (&load.world, missed_bytes.div_ceil(VALUE_BYTES));
     world.kill(node, KillKind::Process).await;
     load.write(0..missed, VALUE_BYTES).await?;
@@ -67,7 +67,7 @@ pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_
 
 /// Writes more than the disk of `node` holds, deletes it all, and checks that the space is freed. With `is_majority`,
 /// the following nodes get small disks too.
-pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_majority: bool) -> Result<(), Broken> {
+pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_majority: bool) -> Result<(), Failure> {
     let world = &load.world;
     let (disk, free) = (world.disk(node), world.knobs().disk_reserve() + SPARE_BYTES);
     let (used_before, values) = (disk.used(), free / VALUE_BYTES);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use matrixkv::wire::ProblemCode;
 
 use super::{
-    Broken,
+    Failure,
     load::{Load, Sample},
 };
 use crate::{
@@ -46,7 +46,7 @@ async fn requests_for(load: &Load, time: Duration) -> Vec<Sample> {
     load.steady((0..time.div_duration_f64(INTERVAL) as u64).map(call), INTERVAL).await
 }
 
-pub(super) fn demand_all_done(samples: &[Sample], when: &str) -> Result<(), Broken> {
+pub(super) fn demand_all_done(samples: &[Sample], when: &str) -> Result<(), Failure> {
     let failed: Vec<_> = samples.iter().filter(|sample| !sample.is_done()).collect();
     let Some(first) = failed.first() else { return Ok(()) };
     Err((
@@ -56,7 +56,7 @@ pub(super) fn demand_all_done(samples: &[Sample], when: &str) -> Result<(), Brok
 }
 
 /// Checks that the status reports a slow network for `node`.
-pub(super) async fn demand_named(load: &Load, node: usize) -> Result<(), Broken> {
+pub(super) async fn demand_named(load: &Load, node: usize) -> Result<(), Failure> {
     let (problems, name) = (load.problems().await.map_err(|why| (Invariant::Recovery, why))?, Knobs::host(node));
     let is_named =
         problems.iter().any(|problem| problem.what.starts_with(&name) && problem.what.contains("slow network"));
@@ -73,7 +73,7 @@ pub(super) async fn demand_rehabilitation(load: &Load) {
 }
 
 /// Slows all links down at once, and checks that every request succeeds and no leader moves.
-pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> Result<(), Broken> {
+pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> Result<(), Failure> {
     let (world, nodes) = (&load.world, load.world.knobs().nodes);
     load.write(0..load.world.knobs().keys as u64, VALUE_BYTES).await?;
     // Let Prophet finish balancing the leaders.
@@ -95,7 +95,7 @@ pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> 
 
 /// Freezes `node` under load. Checks that no request waits for it once it is replaced, and that the only failures are
 /// writes that it may have received.
-pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<(), Broken> {
+pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<(), Failure> {
     let (world, limit) = (&load.world, load.world.knobs().election_timeout() * FAILOVER_TIMEOUTS);
     load.write(0..load.world.knobs().keys as u64, VALUE_BYTES).await?;
     world.pause(node);
@@ -111,7 +111,7 @@ pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<()
 }
 
 /// Calls `inject`, and checks that requests then succeed with a latency close to the one before.
-pub(super) async fn demand(load: &Load, inject: impl FnOnce()) -> Result<(), Broken> {
+pub(super) async fn demand(load: &Load, inject: impl FnOnce()) -> Result<(), Failure> {
     load.write(0..load.world.knobs().keys as u64, VALUE_BYTES).await?;
     let calm = requests_for(load, CALM).await;
     inject();
@@ -123,7 +123,7 @@ pub(super) async fn demand(load: &Load, inject: impl FnOnce()) -> Result<(), Bro
 }
 
 /// Checks that the p90 latency of `samples` is close to that of the `baseline`.
-pub(super) fn demand_latency(samples: &[Sample], baseline: &[Sample], when: &str) -> Result<(), Broken> {
+pub(super) fn demand_latency(samples: &[Sample], baseline: &[Sample], when: &str) -> Result<(), Failure> {
     let (slow, usual) = (p90(samples), p90(baseline));
     if slow > usual * SLOWDOWN_MAX {
         let (slow, usual) = (show::time(slow), show::time(usual));
