@@ -132,7 +132,6 @@ pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()
     }
     (driver().follow)(world, &plan).await;
     judge_clients(world);
-    world.record().count("ordinary runs of other clusters", 1);
     is_sound(world)
 }
 
@@ -148,7 +147,6 @@ pub async fn harm(world: &World, kinds: &[&str], areas: &[Subsystem], most: u64,
         plan.end_at = at + fault.lasts().clamp(millis(500), millis(3000));
         plan = plan.with(at, fault);
     }
-    world.record().count("faults around folders that return", plan.faults.len() as u64);
     (driver().inject)(world, &plan).await;
 }
 

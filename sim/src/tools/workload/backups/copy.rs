@@ -173,12 +173,8 @@ async fn copy(
             // The interruption may come after the last file, while the snapshot is being released.
             None => match Backup::open(&env.shared_disk(), Path::new(folder)) {
                 Ok(complete) => return Some(complete),
-                Err(_) => {
-                    world.record().count("backups interrupted", 1);
-                    if is_after_file && rng.chance(0.5) {
-                        world.sleep(OUTLASTS_CUT).await;
-                    }
-                }
+                Err(_) if is_after_file && rng.chance(0.5) => world.sleep(OUTLASTS_CUT).await,
+                Err(_) => {}
             },
         }
     }
@@ -242,7 +238,6 @@ fn note_read(world: &World, content: &Content, during: RangeInclusive<Duration>)
     let found = Key::all().map(|key| (key, value(key).map(|(value, _)| String::from_utf8_lossy(value).into_owned())));
     let watcher = world.knobs().clients + READERS;
     world.record().ledger.read(watcher, "the backup".into(), during.into_inner().into(), found.into());
-    world.record().count("backups of one moment", 1);
 }
 
 pub fn wrong<T>(world: &World, why: String) -> Option<T> {

@@ -147,7 +147,6 @@ impl Series {
                 }
                 let folder = self.folders.last().expect("the first point is a root").clone();
                 recorder.record(&snapshot, &folder, is_root).await?;
-                world.record().count("points recorded", 1);
                 if is_root {
                     self.begin_full_backup(nodes, folder, snapshot);
                 }

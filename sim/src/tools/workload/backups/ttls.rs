@@ -62,7 +62,6 @@ pub fn judge(world: &World, clocks: Clocks, content: &Content, windows: &[Window
         if !allowed.contains(&passed) {
             return Err(format!("has taken {passed:?} from the TTL of {}, and only {allowed:?} fit", name(key)));
         }
-        world.record().count("TTLs that had to age in a backup", (passed_min > EXPIRY_DELAY_MAX).into());
     }
     let Some(stamp) = content.stamp.filter(|_| clocks.are_right) else { return Ok(()) };
     let start_of_run = world.watcher_env().unix_time() - world.now();
@@ -70,7 +69,6 @@ pub fn judge(world: &World, clocks: Clocks, content: &Content, windows: &[Window
     if !allowed.contains(&stamp) {
         return Err(format!("has the stamp {stamp:?}, and only {allowed:?} fit its moment"));
     }
-    world.record().count("stamps of backups judged", 1);
     Ok(())
 }
 

@@ -37,7 +37,6 @@ pub async fn late_mount(world: &World, marks: &Marks, rng: &mut Rng) -> Option<(
     marks.during(world, &all(world), rng.fork(), world.sleep(MEMORY_SAVED)).await;
     if world.state(node) == State::Up {
         world.expect_refusal(node, false);
-        world.record().count("members that returned after a late mount", 1);
     } else {
         folders::start_empty(world, &[node]).await;
     }

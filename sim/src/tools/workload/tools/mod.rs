@@ -84,5 +84,4 @@ async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng, p
     let outcome = if sums.done == KEYS as u64 { Ok(()) } else { Err(Error::Abandoned) };
     (0..KEYS).for_each(|number| client.note_write(&format!("{PREFIX}{number}"), &value, &outcome));
     world.record().count("keys that a tool has loaded", sums.done);
-    world.record().count("writes that a tool has repeated", sums.tried_again);
 }

@@ -95,7 +95,6 @@ impl Tenant {
 
     /// Checks the node's `verdict` on a request that requires `need`.
     pub fn judge(&self, attempt: &Attempt, need: &Need, verdict: Verdict, what: &str) {
-        self.world().record().count(&format!("requests of users: {verdict:?}").to_lowercase(), 1);
         self.observe(attempt, what, |account| attempt.login.verdict(account, need) == verdict);
     }
 

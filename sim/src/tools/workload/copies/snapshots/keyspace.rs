@@ -36,7 +36,6 @@ pub async fn demand_jump(world: &World, highest: i64, rng: &mut Rng) -> Option<(
         let why = format!("etcd's API gives revision {revision} after the restore, and gave {highest} before");
         return fail(world, Invariant::Keys, why);
     }
-    world.record().count("restores of volumes with a keyspace", 1);
     Some(())
 }
 

@@ -72,7 +72,6 @@ pub async fn run(before: &World, marks: &Marks, series: &Series, name: &str, rng
     if let Some(highest) = series.later_revision.filter(|_| !restore.has_losses) {
         keyspace::demand_jump(world, highest, rng).await?;
     }
-    restore.count(is_nearly_full);
     if let Some(node) = absent {
         replace_absent(world, before, marks, node, rng).await;
     }
@@ -95,7 +94,6 @@ async fn start_without_key(world: &World, rng: &mut Rng) -> World {
     second::start(world, &nodes);
     sleep(rng.duration(millis(500), MEMORY_SAVED)).await;
     second::kill(world, &nodes, KillKind::Process).await;
-    world.record().count("restores of volumes after a start without the key", 1);
     let rewound = world.rewound(Past::Diverged);
     nodes.iter().for_each(|node| rewound.give_folder(*node, &world.disk(*node).image(), false));
     rewound
@@ -156,18 +154,6 @@ impl Restore<'_> {
             self.marks.excuse(self.world, |mark| {
                 mark.acknowledged.is_some_and(|at| at < self.began) && range.contains(mark.key.as_bytes())
             });
-        }
-    }
-
-    fn count(&self, is_nearly_full: bool) {
-        let kinds = [
-            ("moves", self.has_moves),
-            ("losses", self.has_losses),
-            ("a store given up", self.absent.is_some()),
-            ("nearly full disks", is_nearly_full),
-        ];
-        for (kind, applies) in kinds {
-            self.world.record().count(&format!("restores of volumes with {kind}"), applies.into());
         }
     }
 }

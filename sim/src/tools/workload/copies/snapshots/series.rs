@@ -125,7 +125,6 @@ impl Series {
             0 => {
                 world.kill(node, KillKind::Process).await;
                 world.restart(node);
-                world.record().count("restarts between snapshots of volumes", 1);
             }
             1 | 2 => move_from(world, node, rng).await,
             _ => {
@@ -172,7 +171,6 @@ async fn leave_behind(world: &World, marks: &Marks, node: usize, rng: &mut Rng) 
         marks.write(world, 2, rng).await?;
         split_or_merge(world, rng).await;
     }
-    world.record().count("snapshots of volumes that were behind", 1);
     marks.write(world, 8, rng).await
 }
 
@@ -180,9 +178,9 @@ async fn leave_behind(world: &World, marks: &Marks, node: usize, rng: &mut Rng) 
 async fn split_or_merge(world: &World, rng: &mut Rng) {
     let key = draw_boundary(rng);
     if world.model().shards.iter().any(|shard| shard.range.start == key.as_bytes()) {
-        world.record().count("merges between snapshots of volumes", merge(world, rng.nonzero_id(), &key).await.into());
+        merge(world, rng.nonzero_id(), &key).await;
     } else {
-        world.record().count("splits between snapshots of volumes", split(world, rng.nonzero_id(), &key).await.into());
+        split(world, rng.nonzero_id(), &key).await;
     }
 }
 
