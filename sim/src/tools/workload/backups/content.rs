@@ -108,10 +108,7 @@ impl Content {
 
     /// Compares this backup with a cluster whose restore started `age` ago. Fails with the first difference.
     pub fn judge_restored(&self, restored: &Content, age: Duration) -> Result<(), String> {
-        if let Some(key) = restored.rows.keys().find(|key| !self.rows.contains_key(*key)) {
-            return Err(format!("has {}, which the backup lacks or whose TTL has ended", name(key)));
-        }
-        has_rows(&restored.rows, &self.rows, age)?;
+        compare(&restored.rows, &self.rows, |_| true, aged_up_to(age))?;
         for (part, wanted) in [("users", &self.users_after_restore()), ("settings", &self.metadata["settings"])] {
             let found = &restored.metadata[part];
             if found != wanted {
@@ -139,20 +136,33 @@ impl Content {
     }
 }
 
-/// Checks that `found` has each of the `wanted` rows, whose TTLs may have decreased by up to `age`.
-pub fn has_rows(found: &Rows, wanted: &Rows, age: Duration) -> Result<(), String> {
-    for (key, (value, ttl)) in wanted {
-        // A node counts whole milliseconds.
-        let least = ttl.map(|ttl| ttl.saturating_sub(age + Duration::from_millis(2)));
-        match found.get(key) {
-            None if least == Some(Duration::ZERO) => {}
-            None => return Err(format!("lacks {}", name(key))),
-            Some((other, _)) if other != value => return Err(format!("has another value of {}", name(key))),
-            Some((_, left)) if (least..=*ttl).contains(left) => {}
-            Some((_, left)) => return Err(format!("has {} with the TTL {left:?}, not {ttl:?}", name(key))),
+/// Checks that `found` and `wanted` agree on each key that `is_compared`. For a wanted row with a TTL, `ttl_fits` gets
+/// that TTL and the one that was found, which is `None` if the key is missing.
+pub fn compare(
+    found: &Rows,
+    wanted: &Rows,
+    is_compared: impl Fn(&[u8]) -> bool,
+    ttl_fits: impl Fn(Duration, Option<Duration>) -> bool,
+) -> Result<(), String> {
+    for key in found.keys().chain(wanted.keys()).filter(|key| is_compared(key)) {
+        let rows = [found.get(key), wanted.get(key)];
+        let is_equal = match rows {
+            [None, Some((_, Some(ttl)))] => ttl_fits(*ttl, None),
+            [Some((value, Some(left))), Some((other, Some(ttl)))] => value == other && ttl_fits(*ttl, Some(*left)),
+            [found, wanted] => found == wanted,
+        };
+        if !is_equal {
+            let [found, wanted] = rows.map(|row| row.map(|(value, ttl)| (name(value), value.len(), ttl)));
+            return Err(format!("has {} as {found:?} instead of {wanted:?} (value, length, TTL)", name(key)));
         }
     }
     Ok(())
+}
+
+/// Returns a `ttl_fits` for [`compare`] that lets a TTL decrease by up to `age`, and its key expire if nothing is left.
+pub fn aged_up_to(age: Duration) -> impl Fn(Duration, Option<Duration>) -> bool {
+    // A node counts whole milliseconds.
+    move |ttl, left| (ttl.saturating_sub(age + Duration::from_millis(2))..=ttl).contains(&left.unwrap_or_default())
 }
 
 /// Formats the first bytes of a key or value for an error message.

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::{
     Backups,
-    content::{Content, Row, Rows, has_rows},
+    content::{Content, Row, Rows, aged_up_to, compare},
     ttls::{self, Clocks},
 };
 use crate::{
@@ -249,7 +249,8 @@ pub fn wrong<T>(world: &World, why: String) -> Option<T> {
 #[derive(Default)]
 pub struct OwnKeys {
     written: Rows,
-    deleted: Vec<Vec<u8>>,
+    /// The keys in `written`, and those that were deleted since.
+    acknowledged: BTreeSet<Vec<u8>>,
     /// Keys with a write whose outcome is unknown. That write could still take effect after a later change.
     unsure: BTreeSet<Vec<u8>>,
 }
@@ -292,11 +293,11 @@ impl OwnKeys {
             None => program.delete(key).await,
         };
         match (&outcome, row) {
-            (Ok(()), Some(row)) => _ = self.written.insert(key.into(), row.clone()),
-            (Ok(()), None) => {
-                self.written.remove(key);
-                self.deleted.push(key.into());
+            (Ok(()), Some(row)) => {
+                self.written.insert(key.into(), row.clone());
+                self.acknowledged.insert(key.into());
             }
+            (Ok(()), None) => _ = self.written.remove(key),
             (Err(Failure::Unknown(_)), _) => _ = self.unsure.insert(key.into()),
             (Err(_), _) => {}
         }
@@ -323,10 +324,7 @@ fn judge(
     has_user: bool,
     began: Duration,
 ) -> Result<(), String> {
-    has_rows(&content.rows, &keys.written, TTL / 10)?;
-    if keys.deleted.iter().any(|key| content.rows.contains_key(key)) {
-        return Err("has a key that was deleted before it began".into());
-    }
+    compare(&content.rows, &keys.written, |key| keys.acknowledged.contains(key), aged_up_to(TTL / 10))?;
     if backup.rows != content.rows.len() {
         return Err(format!("counts {} keys, and has {}", backup.rows, content.rows.len()));
     }

@@ -23,7 +23,7 @@ use matrixkv_backup::{
 };
 
 use super::{
-    content::{Content, Rows, name},
+    content::{Content, Rows, compare},
     copy::{
         BACKUP_PACE, BACKUP_PREFIX, BackedUp, OwnKeys, Source, judge_moment, must_succeed, nodes_in_turn, text,
         with_failing_calls, wrong,
@@ -178,8 +178,13 @@ impl Series {
                 // Allow an error: each point ages keys by the smallest clock advance of any shard, and the stores do
                 // not take their snapshots at the same time.
                 let ttl_error_max = if is_calm { passed / 4 + Duration::from_millis(500) } else { Duration::MAX };
-                demand_equal(&content_of(&self.env, &chain)?, &full, ttl_error_max)
-                    .map_err(|why| format!("{} {why}", point.name()))?;
+                let ttl_fits =
+                    |ttl, left: Option<Duration>| left.is_some_and(|left| left.abs_diff(ttl) <= ttl_error_max);
+                let ranges = full.without_dead_rows(KeyRange::all());
+                let is_live = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
+                compare(&content_of(&self.env, &chain)?.rows, &full.rows, is_live, ttl_fits).map_err(|why| {
+                    format!("{} differs from the full backup of its snapshot: it {why}", point.name())
+                })?;
                 world.record().count("points compared with a full backup", 1);
             }
         }
@@ -267,25 +272,4 @@ fn content_of(env: &Platform, chain: &Chain) -> Result<Content, String> {
     let last = env.disk().read(&chain.last().path()).expect("this disk has no faults");
     let stamp = Content::default().with_files(&String::from_utf8_lossy(&last)).stamp;
     Ok(Content { rows, metadata, stamp })
-}
-
-/// Checks that a merged chain equals the full backup of the same snapshot. Remaining TTLs may differ by
-/// `ttl_error_max`.
-fn demand_equal(folded: &Content, full: &Content, ttl_error_max: Duration) -> Result<(), String> {
-    let ranges = full.without_dead_rows(KeyRange::all());
-    let keys = folded.rows.keys().chain(full.rows.keys()).filter(|key| ranges.iter().any(|range| range.contains(key)));
-    for key in keys {
-        if let [Some(one), Some(other)] = [folded, full].map(|content| content.rows.get(key)?.1)
-            && one.abs_diff(other) > ttl_error_max
-        {
-            return Err(format!("gives {} the TTL {one:?}, and the full backup of its cut has {other:?}", name(key)));
-        }
-        let [folded, full] =
-            [folded, full].map(|content| content.rows.get(key).map(|(value, ttl)| (name(value), value, ttl.is_some())));
-        if folded != full {
-            let [folded, full] = [folded, full].map(|row| row.map(|(value, _, has_ttl)| (value, has_ttl)));
-            return Err(format!("gives {folded:?} for {}, and the full backup of its cut has {full:?}", name(key)));
-        }
-    }
-    Ok(())
 }

@@ -10,7 +10,7 @@ use matrixkv::{
 use matrixkv_backup::{Backup, Preview, Selection, Tries};
 
 use super::{
-    content::{Content, Rows, has_rows},
+    content::{Content, Rows, aged_up_to, compare},
     copy::BACKUP_PREFIX,
 };
 
@@ -67,10 +67,8 @@ pub(super) async fn demand_undo(
 
 async fn demand_rows(env: &Platform, node: &str, wanted: &Rows, began: Instant) -> Result<(), String> {
     let found = read_rows(env, node).await?;
-    if found.keys().any(|key| !wanted.contains_key(key)) {
-        return Err("the restore of a prefix has written another key".into());
-    }
-    has_rows(&found, wanted, env.now().since(began)).map_err(|why| format!("after the restore of a prefix it {why}"))
+    compare(&found, wanted, |_| true, aged_up_to(env.now().since(began)))
+        .map_err(|why| format!("after the restore of a prefix the cluster {why}"))
 }
 
 /// Reads all keys with their TTLs. It uses ordinary client requests, so as not to depend on the export code.
