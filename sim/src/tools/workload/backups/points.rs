@@ -6,11 +6,11 @@ use std::{
     collections::BTreeMap,
     ops::RangeInclusive,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
-use futures_util::future::join;
+use futures_util::{FutureExt, future::join};
+use madsim::task::{JoinHandle, spawn};
 use matrixkv::{
     client::Client as Program,
     env::{Platform, within},
@@ -48,22 +48,15 @@ struct Series {
     /// The wall clock of the machine of `env`.
     wall_clock: WallClock,
     folders: Vec<PathBuf>,
-    full_backups: Arc<Mutex<FullBackups>>,
+    /// The complete full backups, by their directories.
+    roots: BTreeMap<PathBuf, Root>,
+    /// The full backup in progress, which yields its entry of `roots` if it succeeds.
+    running: Option<JoinHandle<Option<(PathBuf, Root)>>>,
     /// The interval within which each consistent snapshot was taken.
     cuts: BTreeMap<ConsistentSnapshotId, RangeInclusive<Duration>>,
 }
 
-#[derive(Default)]
-struct FullBackups {
-    complete: BTreeMap<PathBuf, Root>,
-    is_running: bool,
-}
-
 impl Series {
-    fn full_backups(&self) -> MutexGuard<'_, FullBackups> {
-        self.full_backups.lock().expect("no holder panics")
-    }
-
     fn points(&self) -> Vec<Point> {
         let in_folder = |folder: &PathBuf| {
             let names = self.env.disk().list(&folder.join(POINTS)).unwrap_or_default();
@@ -72,8 +65,13 @@ impl Series {
         self.folders.iter().flat_map(in_folder).collect()
     }
 
-    fn catalog(&self) -> Catalog {
-        Catalog::new(self.points(), &self.full_backups().complete)
+    /// Returns the catalog of all points. First adds the running full backup to the roots, if it has finished.
+    fn catalog(&mut self) -> Catalog {
+        if let Some(finished) = self.running.as_mut().and_then(|running| running.now_or_never()) {
+            self.roots.extend(finished.expect("clients do not die"));
+            self.running = None;
+        }
+        Catalog::new(self.points(), &self.roots)
     }
 
     /// Returns the chain that ends at `point`, if there is one that starts at one of `roots`.
@@ -84,7 +82,7 @@ impl Series {
     }
 
     /// Creates a recorder that resumes from the files alone, as after a restart.
-    fn recorder(&self, world: &World, rng: &mut Rng) -> Recorder {
+    fn recorder(&mut self, world: &World, rng: &mut Rng) -> Recorder {
         let mut recorder =
             Recorder::new(&self.env, &nodes_in_turn(world, rng), &self.env.shared_disk(), BACKUP_PACE.page_bytes);
         if let Some((newest, cluster)) = self.catalog().newest() {
@@ -95,20 +93,14 @@ impl Series {
         recorder
     }
 
-    fn begin_full_backup(&self, nodes: Vec<String>, folder: PathBuf, snapshot: Snapshot) {
-        self.full_backups().is_running = true;
+    fn begin_full_backup(&mut self, nodes: Vec<String>, folder: PathBuf, snapshot: Snapshot) {
         let env = self.env.clone();
-        let full_backups = self.full_backups.clone();
-        self.env.spawn("full backup", async move {
+        self.running = Some(spawn(async move {
             let root = Root { cut: snapshot.cut(), cluster: snapshot.position().cluster() };
             let is_complete = back_up(&env, &nodes, &folder, BACKUP_PACE, Moments::Of(root.cut), |_| {}).await.is_ok();
             drop(snapshot);
-            let mut full_backups = full_backups.lock().expect("no holder panics");
-            full_backups.is_running = false;
-            if is_complete {
-                full_backups.complete.insert(folder, root);
-            }
-        });
+            is_complete.then_some((folder, root))
+        }));
     }
 
     /// Records points until one taken after `heal_at` can be restored.
@@ -122,7 +114,7 @@ impl Series {
             }
             let began = world.now();
             let catalog = self.catalog();
-            let is_running = self.full_backups().is_running;
+            let is_running = self.running.is_some();
             if !is_running
                 && catalog.latest(|_| true).is_some_and(|chain| *self.cuts[&chain.last().cut].start() > heal_at)
             {
@@ -164,10 +156,9 @@ impl Series {
 
     /// Checks the points, and returns the chain and content of a random one.
     fn judge(&self, world: &World, rng: &mut Rng, clocks: Clocks) -> Result<(Chain, Content), String> {
-        let roots = self.full_backups().complete.clone();
         let points = self.points();
-        for (folder, root) in &roots {
-            let mut earlier = roots.clone();
+        for (folder, root) in &self.roots {
+            let mut earlier = self.roots.clone();
             earlier.remove(folder);
             let point = points.iter().find(|point| point.cut == root.cut).expect("its point comes first");
             if let Some(chain) = self.chain_of(point, &earlier) {
@@ -188,7 +179,7 @@ impl Series {
                 world.record().count("points compared with a full backup", 1);
             }
         }
-        let mut chains = Vec::from_iter(points.iter().filter_map(|point| self.chain_of(point, &roots)));
+        let mut chains = Vec::from_iter(points.iter().filter_map(|point| self.chain_of(point, &self.roots)));
         let mut last = None;
         for _ in 0..JUDGED_MAX.min(chains.len()) {
             let chain = chains.swap_remove(rng.below(chains.len() as u64) as usize);
@@ -229,7 +220,8 @@ pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks
         env: series_env,
         wall_clock,
         folders: Vec::new(),
-        full_backups: Arc::default(),
+        roots: BTreeMap::new(),
+        running: None,
         cuts: BTreeMap::new(),
     };
     let changing = async {
