@@ -42,9 +42,6 @@ pub const BACKUP_PACE: Pace = Pace { rate: Some(1), page_bytes: 2048 };
 /// pay for the long ones.
 pub const BACKUP_PREFIX: &[u8] = b"\0\0backup/";
 
-/// The number of keys that the administrator writes before a backup.
-const BACKUP_KEYS: usize = 4;
-
 /// A TTL so long that it never expires in a run, and that no clock jump consumes a tenth of it.
 pub const TTL: Duration = Duration::from_secs(1000 * 24 * 3600);
 
@@ -69,15 +66,14 @@ pub enum Source {
 
 /// Returns rows that are hard to back up. The key after the zero-filled value starts a page, and is too long for a URL.
 /// The zeros grow sixfold when encoded as JSON.
-fn awkward_rows() -> Rows {
+fn awkward_rows() -> [(Vec<u8>, Row); 4] {
     let row = |key: &[u8], value: &[u8], ttl| ([BACKUP_PREFIX, key].concat(), (value.to_vec(), ttl));
-    let rows: [_; BACKUP_KEYS] = [
+    [
         row(b"a\t#\\\n", b"# end\r\n\t\\x\xff", Some(TTL)),
         row(b"b empty", b"", None),
         row(b"c zeros", &[0; 16 << 10], None),
         row(&[b"d".as_slice(), &[0xff; 2100]].concat(), b"\0", Some(TTL)),
-    ];
-    rows.into()
+    ]
 }
 
 /// Starts the backup before `heal_at`, and retries until it is complete. Returns `None` after a violation. Must run on
@@ -268,8 +264,7 @@ impl OwnKeys {
     /// Changes keys before increment `number`. For the first it deletes one key and overwrites another. For the second
     /// it renews, removes and adds a TTL.
     pub async fn change(&mut self, world: &World, env: &Platform, rng: &mut Rng, number: usize) {
-        let [timed, empty, zeros, long] =
-            <[_; BACKUP_KEYS]>::try_from(Vec::from_iter(awkward_rows())).expect("they differ");
+        let [timed, empty, zeros, long] = awkward_rows();
         let ones = vec![1; zeros.1.0.len()];
         let changes = match number {
             1 => vec![(empty.0, None), (zeros.0, Some((ones, None)))],

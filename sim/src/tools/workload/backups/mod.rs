@@ -42,17 +42,12 @@ impl Workload for Backups {
         if !self.backs_up {
             return;
         }
-        let clocks = ttls::Clocks::of(&plan);
+        let (own, clocks) = (world.clone(), ttls::Clocks::of(&plan));
         let copied = match self.follows {
-            true => world.watcher().spawn(points::follow_under_faults(world.clone(), plan.heal_at, clocks)).await,
-            false => {
-                world
-                    .watcher()
-                    .spawn(copy::back_up_under_faults(world.clone(), plan.heal_at, self.increments, clocks))
-                    .await
-            }
+            true => world.watcher().spawn(points::follow_under_faults(own, plan.heal_at, clocks)),
+            false => world.watcher().spawn(copy::back_up_under_faults(own, plan.heal_at, self.increments, clocks)),
         };
-        let Some(backup) = copied.expect("clients do not die") else { return };
+        let Some(backup) = copied.await.expect("clients do not die") else { return };
         phases.wait_for(Phase::Stopped).await;
         restore::demand_equal_restore(&world, backup).await;
     }

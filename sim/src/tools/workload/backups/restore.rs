@@ -27,13 +27,15 @@ use crate::{
         Cluster,
         login::{self, with_token},
     },
-    knobs::{HTTP_PORT, KeyShape, Knobs, pick, seeded_rng},
+    knobs::{KeyShape, Knobs, pick, seeded_rng},
     workload::second,
     world::{FIRST_CLIENT, World, client_machine},
 };
 
 /// The timeout for the new cluster to start, and to accept a key.
 const PATIENCE: Duration = Duration::from_secs(30);
+
+const TRIES: Tries = Tries { in_flight: 8, give_up: PATIENCE };
 
 /// The interval for polling whether a node is ready, or serves an unauthenticated client.
 const GLANCE: Duration = Duration::from_millis(100);
@@ -54,7 +56,8 @@ const KEEPER: &str = "keeper";
 const GENERATION_BIT: u32 = 44;
 
 /// Restores the backup, and reports how the new cluster differs from it.
-pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut content, source }: BackedUp) {
+pub(super) async fn demand_equal_restore(first: &World, mut backed_up: BackedUp) {
+    let content = &mut backed_up.content;
     let mut rng = seeded_rng(first.knobs().seed, "restore");
     // With users, use at least two nodes, because the second learns of the users later than the first.
     let nodes = if rng.chance(0.3) { 3 } else { 1 + usize::from(!content.users().is_empty()) };
@@ -92,10 +95,7 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
         }
         // The backup brings its own settings.
         world.intend(|intents| intents.voters = 0);
-        let (client, has_owner) = (world.clone(), rng.chance(0.3));
-        let judging = async move {
-            judge(&client.env_with(FIRST_CLIENT, disk), nodes, content, has_owner, &source, unused_from).await
-        };
+        let judging = judge(world.clone(), backed_up, rng.chance(0.3), unused_from);
         if let Err(why) = client_machine(0).spawn(judging).await.expect("clients do not die") {
             return second::fail(&world, Invariant::Backup, why);
         }
@@ -113,20 +113,11 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
     second::run(first, "the cluster that is restored from a backup", knobs, story).await;
 }
 
-fn address(node: usize) -> String {
-    format!("{}:{HTTP_PORT}", Knobs::host(node))
-}
-
-async fn judge(
-    env: &Platform,
-    nodes: usize,
-    mut saved: Content,
-    has_owner: bool,
-    source: &Source,
-    unused_from: u64,
-) -> Result<(), String> {
-    let first = address(0);
-    let last = address(nodes - 1);
+/// Restores the backup into the new cluster, and checks the result. Must run on the first client's machine.
+async fn judge(world: World, backed_up: BackedUp, has_owner: bool, unused_from: u64) -> Result<(), String> {
+    let BackedUp { disk, content: mut saved, source } = backed_up;
+    let (env, nodes) = (&world.env_with(FIRST_CLIENT, disk), world.knobs().nodes);
+    let (first, last) = (world.http_address(0), world.http_address(nodes - 1));
     let deadline = env.now() + PATIENCE;
     // With `peers`, a node serves reads before it accepts writes, so wait for `/ready` too.
     for (node, path) in [(&first, "/ready"), (&first, "/get?key=a"), (&last, "/ready"), (&last, "/get?key=a")] {
@@ -151,19 +142,18 @@ async fn judge(
     saved.age_to(env.unix_time());
     let saved = &saved;
     env.sleep(SKEW_MAX + TIME_AGE_MAX).await;
-    let backup = match source {
+    let backup = match &source {
         Source::Increments(increments) => Backup::open(&env.shared_disk(), Path::new(BACKUP_FOLDERS[*increments]))?,
         Source::Point(chain) => open_point(env, chain)?,
     };
     backup.verify()?;
-    let tries = Tries { in_flight: 8, give_up: PATIENCE };
     if !has_owner && !saved.users().is_empty() {
-        let refusal = Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, false, tries, || {}).await;
+        let refusal = Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, false, TRIES, || {}).await;
         if !refusal.is_err_and(|why| why.contains("open to every client")) {
             return Err("keys of a protected cluster are restored into an open one".into());
         }
     }
-    let options = RestoreOptions { overwrite: false, tries, token: "the-token-of-the-restore".into() };
+    let options = RestoreOptions { overwrite: false, tries: TRIES, token: "the-token-of-the-restore".into() };
     let restoring = pin!(restore(env, &owner, &backup, options, || {}));
     let restored = match select(restoring, pin!(stranger_reads(env, &last, saved))).await {
         Either::Left((restored, _)) => restored.map_err(|why| format!("the restore fails: {why}"))?,
@@ -175,7 +165,9 @@ async fn judge(
 
     // The first cluster's clients must be able to keep using their token.
     let reader = if saved.users().is_empty() { owner[0].clone() } else { with_token(&last) };
-    let mut found = read(env, &reader).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
+    let rows =
+        undo::read_rows(env, &reader).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
+    let mut found = Content { rows, metadata: ask(env, &reader, "GET", "/export/metadata", "").await?, stamp: None };
     let users = found.metadata["users"].as_array_mut().ok_or("the restored cluster shows no users")?;
     if users.extract_if(.., |user| user["name"] == OWNER).count() != usize::from(has_owner) {
         return Err("the restore has removed a user of the new cluster".into());
@@ -183,8 +175,8 @@ async fn judge(
     saved.judge_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
     demand_new_versions(env, &reader, saved, unused_from).await?;
     undo::demand_undo(env, &reader, &backup, saved, began).await?;
-    let reader = restore_in_use(env, &reader, &backup, saved, tries).await?;
-    if let Source::Increments(increments) = *source {
+    let reader = restore_in_use(env, &reader, &backup, saved).await?;
+    if let Source::Increments(increments) = source {
         demand_refusal(env, &reader, &backup).await?;
         if increments > 0 && Backup::open(&env.shared_disk(), Path::new(BACKUP_FOLDERS[increments])).is_ok() {
             return Err("an increment is opened although its full backup has changed".into());
@@ -210,24 +202,15 @@ async fn demand_new_versions(env: &Platform, node: &str, saved: &Content, unused
 
 /// Resolves if a client without a token gets a key although the backup has users.
 async fn stranger_reads(env: &Platform, node: &str, saved: &Content) {
+    let has_row = |scan: Value| !scan["rows"][0].is_null();
     while saved.users().is_empty() || !ask(env, node, "GET", "/scan?limit=1", "").await.is_ok_and(has_row) {
         env.sleep(GLANCE / 5).await;
     }
 }
 
-fn has_row(scan: Value) -> bool {
-    !scan["rows"][0].is_null()
-}
-
 /// Checks that a non-empty cluster accepts a restore only with `overwrite`, and that users removed since the backup do
 /// not come back. Returns the node's address with the token of the remaining administrator.
-async fn restore_in_use(
-    env: &Platform,
-    node: &str,
-    backup: &Backup,
-    saved: &Content,
-    tries: Tries,
-) -> Result<String, String> {
+async fn restore_in_use(env: &Platform, node: &str, backup: &Backup, saved: &Content) -> Result<String, String> {
     ask(env, node, "POST", "/users", &put_administrator(KEEPER)).await?;
     let nodes = [format!("{KEEPER}@{}", node.rsplit('@').next().unwrap_or_default())];
     let [node] = &nodes;
@@ -237,7 +220,7 @@ async fn restore_in_use(
     ask(env, node, "POST", "/set", r#"{"key":"in use","value":""}"#).await?;
     let users = ask(env, node, "GET", "/users", "").await?;
     for overwrite in [false, true] {
-        let options = RestoreOptions { overwrite, tries, token: "another-token".into() };
+        let options = RestoreOptions { overwrite, tries: TRIES, token: "another-token".into() };
         let refusal = restore(env, &nodes, backup, options, || {}).await.err();
         if refusal.is_none() != overwrite {
             return Err(format!("a restore into a cluster in use, with overwrite = {overwrite}, gives {refusal:?}"));
@@ -281,10 +264,4 @@ async fn ask(env: &Platform, node: &str, method: &str, path: &str, body: &str) -
     let answer = program.request(method, path, None, body.as_bytes()).await.map_err(|error| error.to_string())?;
     let json = serde_json::from_slice(&answer.body).ok().filter(|_| answer.status == 200);
     json.ok_or_else(|| format!("{method} {path}: {} {}", answer.status, String::from_utf8_lossy(&answer.body)))
-}
-
-/// Reads all rows and metadata of the cluster.
-async fn read(env: &Platform, node: &str) -> Result<Content, String> {
-    let rows = undo::read_rows(env, node).await?;
-    Ok(Content { rows, metadata: ask(env, node, "GET", "/export/metadata", "").await?, stamp: None })
 }

@@ -2,7 +2,7 @@
 //! No key outside the prefix may change.
 
 use matrixkv::{
-    client::{Client as Program, http::Connection, key_path},
+    client::{Client as Program, Keys, http::Connection, key_path},
     config::parse_duration,
     env::Platform,
     types::Instant,
@@ -73,19 +73,16 @@ async fn demand_rows(env: &Platform, node: &str, wanted: &Rows, began: Instant) 
 
 /// Reads all keys with their TTLs. It uses ordinary client requests, so as not to depend on the export code.
 pub(super) async fn read_rows(env: &Platform, node: &str) -> Result<Rows, String> {
-    let program = Program::with_env(env.clone(), [node]);
-    let (mut rows, mut next) = (Rows::new(), Some(Default::default()));
-    while let Some(start) = next {
-        let page = program.scan(start, 1000).await.map_err(|failure| failure.to_string())?;
-        let mut connection = Connection::open(env, node).await.map_err(|error| error.to_string())?;
-        for (key, value) in page.rows {
-            let head =
-                connection.exchange("HEAD", &key_path(&key), &[], &[]).await.map_err(|error| error.to_string())?;
-            let ttl = head.headers().get("ttl").and_then(|ttl| parse_duration(ttl.to_str().ok()?));
-            // The key may have expired since the scan.
-            rows.extend((head.status() != 404).then(|| (key.to_vec(), (value.to_vec(), ttl))));
+    let mut scan = Program::with_env(env.clone(), [node]).rows(Keys::prefix(""));
+    let mut connection = Connection::open(env, node).await.map_err(|error| error.to_string())?;
+    let mut rows = Rows::new();
+    while let Some((key, value)) = scan.row().await.map_err(|failure| failure.to_string())? {
+        let head = connection.exchange("HEAD", &key_path(&key), &[], &[]).await.map_err(|error| error.to_string())?;
+        let ttl = head.headers().get("ttl").and_then(|ttl| parse_duration(ttl.to_str().ok()?));
+        // The key may have expired since the scan.
+        if head.status() != 404 {
+            rows.insert(key.to_vec(), (value.to_vec(), ttl));
         }
-        next = page.next;
     }
     Ok(rows)
 }

@@ -7,6 +7,7 @@ use std::{
     path::Path,
 };
 
+use bytes::Bytes;
 use flate2::read::GzDecoder;
 use matrixkv::{client::token_hash_hex, config::Config, env::Disk};
 
@@ -17,7 +18,7 @@ const DATA: &str = "/data/matrixkv";
 const TRANSFERS: usize = 4;
 
 /// The keys of a cluster, with their values.
-pub(super) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+pub(super) type Rows = BTreeMap<Bytes, Bytes>;
 
 /// A killed cluster.
 pub(super) struct Archive {
@@ -144,7 +145,7 @@ fn without_transfers(found: &Rows, pairs: usize) -> Result<Rows, String> {
     let mut rows = found.clone();
     for pair in 1..=pairs {
         let mut amount = |side| -> Option<i64> {
-            String::from_utf8(rows.remove(format!("{side}/{pair}").as_bytes())?).ok()?.parse().ok()
+            str::from_utf8(&rows.remove(format!("{side}/{pair}").as_bytes())?).ok()?.parse().ok()
         };
         match (amount("a"), amount("z")) {
             (Some(given), Some(taken)) if taken > 0 && given + taken == 0 => {}
@@ -156,7 +157,7 @@ fn without_transfers(found: &Rows, pairs: usize) -> Result<Rows, String> {
 
 fn judge_values(json: &str, found: &Rows) -> Result<(), String> {
     let allowed: BTreeMap<String, Vec<Option<String>>> = serde_json::from_str(json).expect("the list is sound");
-    let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
+    let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     for key in allowed.keys().cloned().chain(found.keys().map(text)) {
         let value = found.get(key.as_bytes()).map(text);
         let values = allowed.get(&key);
@@ -171,7 +172,7 @@ fn judge_values(json: &str, found: &Rows) -> Result<(), String> {
 fn digest(rows: &Rows) -> String {
     let mut bytes = Vec::new();
     for (key, value) in rows {
-        bytes.extend([&key[..], b"\n", value, b"\n"].concat());
+        bytes.extend([&key[..], b"\n", &value[..], b"\n"].concat());
     }
     token_hash_hex(&bytes)[..16].to_owned()
 }

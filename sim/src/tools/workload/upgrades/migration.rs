@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::{TryStreamExt, future::join_all};
 use matrixkv::{
     client::{Client as Program, Keys},
-    env::Platform,
     threshold,
     types::Rng,
 };
@@ -113,43 +112,26 @@ fn address(archive: &Archive, node: usize, user: &str) -> String {
 
 /// Checks that all `nodes` serve the same rows, and that those are the archive's rows.
 async fn demand_rows(world: &World, archive: &'static Archive, nodes: &[usize]) -> Option<()> {
-    let (env, nodes) = (world.watcher_env(), nodes.to_vec());
-    let judged = world.watcher().spawn(async move { judge_rows(&env, archive, &nodes).await });
-    match judged.await.expect("clients do not die") {
-        Ok(()) => Some(()),
-        Err(why) => second::fail(world, Invariant::Durable, why),
-    }
+    let judged = world.watcher().spawn(judge_rows(world.clone(), archive, nodes.to_vec()));
+    judged.await.expect("clients do not die").map_or_else(|why| second::fail(world, Invariant::Durable, why), Some)
 }
 
-async fn judge_rows(env: &Platform, archive: &Archive, nodes: &[usize]) -> Result<(), String> {
-    let deadline = env.now() + PATIENCE;
+async fn judge_rows(world: World, archive: &Archive, nodes: Vec<usize>) -> Result<(), String> {
+    let (env, deadline) = (world.watcher_env(), world.now() + PATIENCE);
     let mut first = None;
-    for &node in nodes {
+    for &node in &nodes {
         let program = Program::with_env(env.clone(), [address(archive, node, "root")]);
-        let found = loop {
-            match read(&program).await {
-                Ok(found) => break found,
-                Err(why) if env.now() > deadline => return Err(format!("node{node} serves no scan: {why}")),
-                Err(_) => env.sleep(GLANCE).await,
-            }
-        };
+        let scan = || program.rows(Keys::prefix("")).try_collect::<Rows>();
+        let mut found =
+            retry(&world, deadline, GLANCE, scan).await.map_err(|why| format!("node{node} serves no scan: {why}"))?;
+        // The key `ttl/short` has a TTL of one second, which may end before or after this read.
+        found.remove(&b"ttl/short"[..]);
         archive.judge(&found).map_err(|why| format!("on node{node}, {why}"))?;
         if *first.get_or_insert_with(|| found.clone()) != found {
             return Err(format!("node{node} has other values than node{}", nodes[0]));
         }
     }
     Ok(())
-}
-
-async fn read(program: &Program<Platform>) -> Result<Rows, String> {
-    let mut found = Rows::new();
-    let mut rows = program.rows(Keys::prefix(""));
-    while let Some((key, value)) = rows.row().await.map_err(|failure| failure.to_string())? {
-        found.insert(key.to_vec(), value.to_vec());
-    }
-    // The key `ttl/short` has a TTL of one second, which may end before or after this read.
-    found.remove(&b"ttl/short"[..]);
-    Ok(found)
 }
 
 /// Removes `user`, and checks that it has access before and none afterwards. Nodes fetch the users based on the
