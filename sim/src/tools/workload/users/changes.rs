@@ -154,11 +154,7 @@ impl Users {
         }
         let Fate::Done(now) = fate else { return fate };
         world.record().count("users changed", 1);
-        world
-            .record()
-            .observer
-            .reporter()
-            .event(now, format!("node{node} acknowledges {} as {account:?}", NAMES[user]));
+        world.event(format!("node{node} acknowledges {} as {account:?}", NAMES[user]));
         let answer = called.json();
         let knows = |other: &usize| match answer["nodes"].as_array() {
             Some(nodes) => nodes.contains(&json!({ "name": format!("node{other}"), "knows": true })),
@@ -192,10 +188,16 @@ impl Users {
         listed
     }
 
-    pub(super) async fn demand(&self, node: usize, call: Call, status: u16) {
-        let called = call.to(&self.world, node).await;
+    /// Sends `call` to `node` with `token`, and waits up to `timeout` for the whole response.
+    pub(super) async fn send(&self, token: &str, node: usize, call: &Call, timeout: Duration) -> Called {
+        call.at(&self.world, format!("{token}@{}", self.world.http_address(node)), timeout).await
+    }
+
+    /// Checks that `node` responds with `status` if `call` is sent with `token`.
+    pub(super) async fn demand(&self, token: &str, node: usize, call: Call, status: u16) {
+        let called = self.send(token, node, &call, PATIENCE).await;
         if called.status() != Some(status) {
-            self.violation(format!("node{node} answers {call} with {called} instead of {status}"));
+            self.violation(format!("node{node} answers {call} for {token:?} with {called} instead of {status}"));
         }
     }
 
@@ -231,19 +233,19 @@ impl Users {
         self.audit_monitoring(node).await;
         self.guess(node).await;
         for user in self.list(node).await.iter().filter(|user| user["name"] != NAME) {
-            self.demand(node, remove(user["name"].as_str().unwrap_or_default()), 200).await;
+            self.demand(TOKEN, node, remove(user["name"].as_str().unwrap_or_default()), 200).await;
         }
-        self.demand(node, put("twin", &Account::new(TOKEN, Role::Client)), 400).await;
-        self.demand(node, put("viewer", &Account::new("console", Role::Viewer)), 200).await;
-        self.demand(node, put(NAME, &Account::new(TOKEN, Role::Viewer)), 400).await;
-        self.demand(node, remove(NAME), 400).await;
-        let (world, events) = (&self.world, Call::get("/ui/events"));
-        let watching = events.at(world, format!("console@{}", world.http_address(node)), CONSOLE_WITHIN * 3);
+        self.demand(TOKEN, node, put("twin", &Account::new(TOKEN, Role::Client)), 400).await;
+        self.demand(TOKEN, node, put("viewer", &Account::new("console", Role::Viewer)), 200).await;
+        self.demand(TOKEN, node, put(NAME, &Account::new(TOKEN, Role::Viewer)), 400).await;
+        self.demand(TOKEN, node, remove(NAME), 400).await;
+        let events = Call::get("/ui/events");
+        let watching = self.send("console", node, &events, CONSOLE_WITHIN * 3);
         let removal = async {
-            world.sleep(CONSOLE_WITHIN).await;
-            self.demand(node, remove("viewer"), 200).await;
+            self.world.sleep(CONSOLE_WITHIN).await;
+            self.demand(TOKEN, node, remove("viewer"), 200).await;
         };
-        let (called, ()): (Called, ()) = join(watching, removal).await;
+        let (called, ()) = join(watching, removal).await;
         let has = |name: &&str| called.text().contains(&format!("event: {name}\n"));
         if !["stores", "shards", "sizes", "status", "operators"].iter().all(has) || !counts_all(&called.text()) {
             self.violation(format!(

@@ -15,8 +15,9 @@ use super::{
 };
 use crate::{
     cluster::{
-        Cluster, PATIENCE,
+        Cluster,
         call::{Call, elements},
+        login::TOKEN,
     },
     knobs::pick,
 };
@@ -28,7 +29,7 @@ const OLD_TOKENS_MAX: usize = 8;
 /// In the audit, the old token stays valid for this time, and must have expired after twice as long.
 const OVERLAP: Duration = Duration::from_secs(1);
 
-fn rotate(name: &str, token: &str, keep_old: &str) -> Call {
+pub(super) fn rotate(name: &str, token: &str, keep_old: &str) -> Call {
     let hash = token_hash_hex(token.as_bytes());
     Call::post("/users", json!({ "command": "rotate", "name": name, "token-sha256": hash, "keep-old": keep_old }))
 }
@@ -78,7 +79,8 @@ impl Users {
     /// expires. Also checks that a user with the backup permission can record a backup, which `/status` then shows.
     pub(super) async fn audit_edits(&self, node: usize) {
         let world = &self.world;
-        self.demand(node, put("nightly", &Account { backs_up: true, ..Account::new("old", Role::Client) }), 200).await;
+        self.demand(TOKEN, node, put("nightly", &Account { backs_up: true, ..Account::new("old", Role::Client) }), 200)
+            .await;
         let rotation = rotate("nightly", "new", &format!("{}ms", OVERLAP.as_millis()));
         let rotated = rotation.to(world, node).await;
         let knowing = elements(&rotated.json()["nodes"]).iter().filter(|node| node["knows"] == true).count();
@@ -86,24 +88,16 @@ impl Users {
         if knowing < nodes.len() {
             self.violation(format!("{} nodes run, and node{node} answers {rotation} with {rotated}", nodes.len()));
         }
-        let demand = async |node: usize, token: &str, call: Call, status: u16| {
-            let called = call.at(world, format!("{token}@{}", world.http_address(node)), PATIENCE).await;
-            if called.status() != Some(status) {
-                self.violation(format!(
-                    "node{node} answers {call} for the {token} token with {called} instead of {status}"
-                ));
-            }
-        };
         for other in nodes {
-            demand(other, "new", Call::get("/metrics"), 200).await;
+            self.demand("new", other, Call::get("/metrics"), 200).await;
         }
-        demand(node, "new", Call::post("/backups", json!({ "command": "done" })), 200).await;
+        self.demand("new", node, Call::post("/backups", json!({ "command": "done" })), 200).await;
         let status = Call::get("/status").to(world, node).await;
         if !status.json()["last-backup"].is_u64() {
             self.violation(format!("a backup was noted, and node{node} answers GET /status with {status}"));
         }
         world.sleep(2 * OVERLAP).await;
-        demand(node, "old", Call::get("/metrics"), 401).await;
-        self.demand(node, remove("nightly"), 200).await;
+        self.demand("old", node, Call::get("/metrics"), 401).await;
+        self.demand(TOKEN, node, remove("nightly"), 200).await;
     }
 }

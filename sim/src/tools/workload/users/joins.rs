@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use matrixkv::{client::token_hash_hex, types::Rng};
-use serde_json::json;
+use matrixkv::{client::token_hash, types::Rng};
 
-use super::changes::remove;
+use super::{changes::remove, edits::rotate};
 use crate::{
     check::Invariant,
     cluster::{
@@ -169,8 +168,7 @@ async fn restart(world: &World, nodes: &[usize]) -> Option<()> {
 
 /// Checks that no node ever serves a request without a token, or rejects the secret's token before it is rotated.
 async fn begin_with_admin(world: &World, rng: &mut Rng) -> Option<()> {
-    let digits = token_hash_hex(TOKEN.as_bytes());
-    let hash = std::array::from_fn(|byte| u8::from_str_radix(&digits[2 * byte..][..2], 16).expect("it is hexadecimal"));
+    let hash = token_hash(TOKEN.as_bytes());
     let with_token = async |node| Call::get("/get?key=x").to(world, node).await.status();
     for node in 0..NODES {
         world.configure(node, move |options| options.config.security.first_admin = Some(hash));
@@ -190,10 +188,8 @@ async fn begin_with_admin(world: &World, rng: &mut Rng) -> Option<()> {
             _ => world.sleep(millis(10)).await,
         }
     }
-    let rotate =
-        json!({ "command": "rotate", "name": "admin", "token-sha256": token_hash_hex(b"new"), "keep-old": "0s" });
     // After an attempt with an unknown outcome, the old token may already be invalid, so a retry may get 401.
-    eventually(world, async || match Call::post("/users", rotate.clone()).to(world, 0).await.status() {
+    eventually(world, async || match rotate("admin", "new", "0s").to(world, 0).await.status() {
         Some(200 | 401) => Ok(()),
         status => Err(format!("node0 answers the rotation with {status:?}")),
     })
