@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     client::{
-        Error, Outcome,
+        Error, Outcome, effect,
         http::{Request, Response},
         register::found_value,
         scan::{CONSISTENT, Scan},
@@ -19,41 +19,41 @@ use crate::{
     knobs::pick,
 };
 
-/// Endpoints with the role that each needs. Each `POST` is sent without a body, so it changes nothing even for an
-/// administrator.
-const ROUTES: [(&str, &str, Role); 32] = [
-    ("GET", "/status", Role::Viewer),
-    ("GET", "/shards?local=true", Role::Viewer),
-    ("GET", "/stores", Role::Viewer),
-    ("GET", "/prophet", Role::Viewer),
-    ("GET", "/operators", Role::Viewer),
-    ("GET", "/explain", Role::Viewer),
-    ("GET", "/config", Role::Viewer),
-    ("GET", "/metrics", Role::Viewer),
-    ("GET", "/ui/", Role::Viewer),
-    ("GET", "/keyspaces", Role::Viewer),
-    ("GET", "/users", Role::Admin),
-    ("GET", "/top", Role::Admin),
-    ("GET", "/export?bytes=1&from=tenant/a", Role::Admin),
-    ("GET", "/export?bytes=1&from=tenant/b", Role::Admin),
-    ("GET", "/export/metadata", Role::Admin),
-    ("POST", "/export?bytes=0", Role::Admin),
-    ("POST", "/export/revisions", Role::Admin),
-    ("POST", "/export/changes", Role::Admin),
-    ("POST", "/export/rows", Role::Admin),
-    ("POST", "/backups", Role::Admin),
-    ("GET", "/time", Role::Client),
-    ("POST", "/import", Role::Client),
-    ("POST", "/users", Role::Admin),
-    ("POST", "/config", Role::Admin),
-    ("POST", "/operators", Role::Admin),
-    ("POST", "/prophet", Role::Admin),
-    ("POST", "/split", Role::Admin),
-    ("POST", "/presplit", Role::Admin),
-    ("POST", "/batch", Role::Client),
-    ("POST", "/merge", Role::Admin),
-    ("POST", "/set", Role::Client),
-    ("GET", "/scan?limit=0", Role::Client),
+/// Endpoints with the permission that each needs. Each `POST` is sent without a body, so it changes nothing even for
+/// an administrator. The key of `/set` and `/import` is in the body, which is read only for a user who may write some key.
+const ROUTES: [(&str, &str, Need); 32] = [
+    ("GET", "/status", Need::Role(Role::Viewer)),
+    ("GET", "/shards?local=true", Need::Role(Role::Viewer)),
+    ("GET", "/stores", Need::Role(Role::Viewer)),
+    ("GET", "/prophet", Need::Role(Role::Viewer)),
+    ("GET", "/operators", Need::Role(Role::Viewer)),
+    ("GET", "/explain", Need::Role(Role::Viewer)),
+    ("GET", "/config", Need::Role(Role::Viewer)),
+    ("GET", "/metrics", Need::Role(Role::Viewer)),
+    ("GET", "/ui/", Need::Role(Role::Viewer)),
+    ("GET", "/keyspaces", Need::Role(Role::Viewer)),
+    ("GET", "/users", Need::Role(Role::Admin)),
+    ("GET", "/top", Need::Role(Role::Admin)),
+    ("GET", "/export?bytes=1&from=tenant/a", Need::Backups),
+    ("GET", "/export?bytes=1&from=tenant/b", Need::Backups),
+    ("GET", "/export/metadata", Need::Backups),
+    ("POST", "/export?bytes=0", Need::Backups),
+    ("POST", "/export/revisions", Need::Backups),
+    ("POST", "/export/changes", Need::Backups),
+    ("POST", "/export/rows", Need::Backups),
+    ("POST", "/backups", Need::Backups),
+    ("GET", "/time", Need::Role(Role::Client)),
+    ("POST", "/import", Need::WriteSome),
+    ("POST", "/users", Need::Role(Role::Admin)),
+    ("POST", "/config", Need::Role(Role::Admin)),
+    ("POST", "/operators", Need::Role(Role::Admin)),
+    ("POST", "/prophet", Need::Role(Role::Admin)),
+    ("POST", "/split", Need::Role(Role::Admin)),
+    ("POST", "/presplit", Need::Role(Role::Admin)),
+    ("POST", "/batch", Need::Role(Role::Client)),
+    ("POST", "/merge", Need::Role(Role::Admin)),
+    ("POST", "/set", Need::WriteSome),
+    ("GET", "/scan?limit=0", Need::Role(Role::Client)),
 ];
 
 fn authorization(Login { token, name, .. }: &Login) -> String {
@@ -84,13 +84,7 @@ impl Tenant {
             }
             19 => (txn(json!({ "then": [{ "op": "copy", "from": from, "key": to }] })), Need::Copy(key, other)),
             _ => {
-                let (method, path, role) = pick(&mut self.rng, &ROUTES);
-                let need = match path {
-                    // The key of these writes is in the body, which is read only for a user who may write some key.
-                    "/set" | "/import" => Need::WriteSome,
-                    _ if path == "/backups" || path.starts_with("/export") => Need::Backups,
-                    _ => Need::Role(role),
-                };
+                let (method, path, need) = ROUTES[self.rng.below(ROUTES.len() as u64) as usize].clone();
                 (Request::new(method, path, ""), need)
             }
         };
@@ -124,7 +118,7 @@ impl Tenant {
         };
         let need = Need::Write(if kind >= 10 { vec![key, other] } else { vec![key] });
         let outcome = self.send(attempt, request, &need).await.and_then(Response::success);
-        self.end_write(attempt, key, (kind >= 2).then_some(&value[..]), &outcome).await;
+        self.end_write(attempt, key, (kind >= 2).then_some(&value[..]), effect(&outcome)).await;
     }
 
     /// Scans page by page, between bounds that may lie inside a prefix. The user may change between two pages.

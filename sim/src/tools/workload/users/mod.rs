@@ -64,24 +64,19 @@ pub struct Rights {
 impl Workload for Rights {
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if world.knobs().has_users {
-            self.use_users(world.clone(), plan, &phases).await;
+            spawn(try_as_stranger(world.clone()));
+            if self.changes_users {
+                let tenant = world.watcher().spawn(change(world.clone(), plan.heal_at, plan.end_at)).await;
+                phases.wait_for(Phase::Healed).await;
+                world.watcher().spawn(audit(tenant.expect("clients do not die"))).await.expect("clients do not die");
+            } else {
+                add(world.clone()).await;
+            }
         }
         if self.joins_around_first_user {
             phases.wait_for(Phase::Stopped).await;
             joins::run(&world).await;
         }
-    }
-}
-
-impl Rights {
-    async fn use_users(self, world: World, plan: Plan, phases: &Phases) {
-        spawn(try_as_stranger(world.clone()));
-        if !self.changes_users {
-            return add(world).await;
-        }
-        let tenancy = world.watcher().spawn(change(world.clone(), plan.heal_at, plan.end_at)).await;
-        phases.wait_for(Phase::Healed).await;
-        world.watcher().spawn(tenancy.expect("clients do not die").audit()).await.expect("clients do not die");
     }
 }
 
@@ -97,12 +92,9 @@ pub(crate) async fn add(cluster: impl Cluster) {
     }
 }
 
-/// The changing users and their client, kept for the audit after their work is done.
-struct Tenancy(Tenant);
-
 /// Adds the first user. Then changes other users until `heal_at`, while the tenant sends requests until `end_at`. Must
 /// run on the watcher's machine.
-async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenancy {
+async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenant {
     add(world.clone()).await;
     let users = Users::new(&world);
     let mut tenant = Tenant::new(users.clone());
@@ -122,34 +114,39 @@ async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenancy {
                 let login = tenant.draw_login();
                 tenant.use_http(node, login).await;
             } else {
-                let session = Session::use_redis(sessions.remove(&node), &mut tenant, node).await;
-                sessions.extend(session.map(|session| (node, session)));
+                let idle = if sessions.contains_key(&node) {
+                    sessions.remove(&node)
+                } else {
+                    Session::open(&tenant, node).await
+                };
+                if let Some(mut session) = idle
+                    && session.send_any(&mut tenant).await.is_some()
+                {
+                    sessions.insert(node, session);
+                }
             }
         }
     };
     join(users.change_all_the_time(heal_at), asking).await;
-    Tenancy(tenant)
+    tenant
 }
 
-impl Tenancy {
-    /// Checks that, in a fault-free cluster, every node enforces the last change of each user. Must run on the
-    /// watcher's machine.
-    async fn audit(self) {
-        let Tenancy(mut tenant) = self;
-        let world = tenant.world().clone();
-        let settled_since = world.model().intents.settled_since.expect("the cluster has converged");
-        world.sleep_until(settled_since + SPREAD_WITHIN).await;
-        let nodes: Vec<_> = world.nodes_up().into_iter().filter(|node| !world.may_have_forgotten(*node)).collect();
-        for user in 0..NAMES.len() {
-            let last: Vec<_> = tenant.users.accounts().users[user].written().rev().flatten().take(2).cloned().collect();
-            for account in last {
-                for node in &nodes {
-                    tenant.use_http(*node, Login { user, token: account.token.clone(), name: None }).await;
-                }
+/// Checks that, in a fault-free cluster, every node enforces the last change of each user. Must run on the
+/// watcher's machine.
+async fn audit(mut tenant: Tenant) {
+    let world = tenant.world().clone();
+    let settled_since = world.model().intents.settled_since.expect("the cluster has converged");
+    world.sleep_until(settled_since + SPREAD_WITHIN).await;
+    let nodes: Vec<_> = world.nodes_up().into_iter().filter(|node| !world.may_have_forgotten(*node)).collect();
+    for user in 0..NAMES.len() {
+        let last: Vec<_> = tenant.users.accounts().users[user].written().rev().flatten().take(2).cloned().collect();
+        for account in last {
+            for node in &nodes {
+                tenant.use_http(*node, Login { user, token: account.token.clone(), name: None }).await;
             }
         }
-        tenant.users.audit(pick(&mut tenant.rng, &nodes)).await;
     }
+    tenant.users.audit(pick(&mut tenant.rng, &nodes)).await;
 }
 
 /// Keeps sending requests without a token to all nodes. A node that has rejected one must never accept another.

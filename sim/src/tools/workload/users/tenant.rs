@@ -11,9 +11,9 @@ use super::{
 };
 use crate::{
     check::register::{Fate, Register},
-    client::{Client, Outcome, effect, http::Request, register::found_value},
+    client::{Client, http::Request, register::found_value},
     cluster::call::encoded,
-    history,
+    history::Outcome,
     knobs::{pick, seeded_rng},
     world::World,
 };
@@ -130,11 +130,11 @@ impl Tenant {
     }
 
     /// Records a finished write of `key`. If the node rejected it, the administrator checks that the key is unchanged.
-    pub async fn end_write<T>(&mut self, attempt: &Attempt, key: &str, value: Option<&str>, outcome: &Outcome<T>) {
-        let fate = match effect(outcome) {
-            history::Outcome::Done => Fate::Done(self.world().now()),
-            history::Outcome::Unknown => Fate::Open,
-            history::Outcome::Failed => Fate::Refused,
+    pub async fn end_write(&mut self, attempt: &Attempt, key: &str, value: Option<&str>, outcome: Outcome) {
+        let fate = match outcome {
+            Outcome::Done => Fate::Done(self.world().now()),
+            Outcome::Unknown => Fate::Open,
+            Outcome::Failed => Fate::Refused,
         };
         self.note_write(attempt, key, value.map(String::from), fate);
         if fate == Fate::Refused {
