@@ -135,15 +135,15 @@ pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()
     is_sound(world)
 }
 
-/// Injects up to `most` faults of the given `kinds`, one after another, and heals them. `at-probe` faults wait for a
-/// probe in `areas`.
-pub async fn harm(world: &World, kinds: &[&str], areas: &[Subsystem], most: u64, mut rng: Rng) {
+/// Injects up to `most` faults into the running nodes, one after another, and heals them. The steps of a restore or a
+/// join take only milliseconds, so half of the faults are triggered by their probes.
+pub async fn harm(world: &World, most: u64, mut rng: Rng) {
+    let kinds = [["at-probe"; 5], ["armed-crash", "power-loss-all", "isolate", "cut-link", "held-messages"]].concat();
+    let areas = [Subsystem::Fencing, Subsystem::Bootstrap, Subsystem::Recovery];
     let mut plan = Plan::empty(Duration::ZERO);
     for _ in 0..rng.between(0, most) {
-        let (at, fault) = (
-            plan.end_at + rng.duration(Duration::ZERO, millis(1500)),
-            draw_fault(kinds, areas, world.knobs(), &mut rng),
-        );
+        let at = plan.end_at + rng.duration(Duration::ZERO, millis(1500));
+        let fault = draw_fault(&kinds, &areas, world.knobs(), &mut rng);
         plan.end_at = at + fault.lasts().clamp(millis(500), millis(3000));
         plan = plan.with(at, fault);
     }

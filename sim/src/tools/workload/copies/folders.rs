@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{probe::Subsystem, types::Rng};
+use matrixkv::types::Rng;
 
 use super::marks::{Marks, draw_boundary};
 use crate::{
@@ -32,14 +32,6 @@ pub async fn found(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     marks.write(world, 12, rng).await?;
     world.sleep(MEMORY_SAVED).await;
     Some(())
-}
-
-/// Injects up to `most` faults into the running nodes. The steps of a restore or a join take only milliseconds, so half
-/// of the faults are triggered by their probes.
-pub async fn harm(world: &World, most: u64, rng: Rng) {
-    let others = ["armed-crash", "power-loss-all", "isolate", "cut-link", "held-messages"];
-    let areas = [Subsystem::Fencing, Subsystem::Bootstrap, Subsystem::Recovery];
-    second::harm(world, &[["at-probe"; 5], others].concat(), &areas, most, rng).await;
 }
 
 /// Restarts `nodes` with empty data directories, and with a configuration that cannot bootstrap a new cluster.

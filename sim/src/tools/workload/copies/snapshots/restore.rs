@@ -108,7 +108,7 @@ impl Restore<'_> {
                 sleep(faults.duration(Duration::ZERO, gap_max)).await;
                 world.start(node);
             }
-            folders::harm(world, 6, faults).await;
+            second::harm(world, 6, faults).await;
         };
         join(start_and_harm, eventually(world, async || self.attend(rng).await)).await.1
     }
