@@ -2,7 +2,7 @@
 //! in order, and a lease expires when it is abandoned and not before. All clients use gRPC.
 
 mod audit;
-mod caller;
+pub(super) mod caller;
 mod candidate;
 mod checker;
 mod crowd;

@@ -1,22 +1,18 @@
 //! Checks an etcd keyspace across a restore. It must not reuse revisions that its clients saw after the snapshots.
 
-use std::sync::Arc;
-
 use matrixkv::{
-    env::{Platform, within},
-    etcd_layer::{
-        Spawner, Status,
-        client::Connection,
-        proto::{AuthenticateRequest, AuthenticateResponse, PutRequest, PutResponse},
-    },
+    etcd_layer::proto::{PutRequest, PutResponse},
     types::Rng,
 };
 
 use crate::{
     check::Invariant,
-    cluster::{Cluster, PATIENCE, login},
-    knobs::{etcd_address, pick},
-    workload::second::{eventually, fail},
+    cluster::Cluster,
+    knobs::pick,
+    workload::{
+        etcd::caller::Caller,
+        second::{eventually, fail},
+    },
     world::World,
 };
 
@@ -40,26 +36,16 @@ pub async fn demand_jump(world: &World, highest: i64, rng: &mut Rng) -> Option<(
 }
 
 async fn put(world: &World, rng: &mut Rng) -> Option<PutResponse> {
-    let has_users = world.knobs().has_users;
     let try_any_node = async || {
-        let node = pick(rng, &world.nodes_up());
-        let (env, address) = (world.watcher_env(), etcd_address(&world.http_address(node)));
-        let call = async move { within(&env, PATIENCE * 2, put_at(&env, address, has_users)).await };
-        let outcome = world.watcher().spawn(call).await.ok().flatten().unwrap_or(Err(Status::TIMED_OUT));
+        let (node, own) = (pick(rng, &world.nodes_up()), world.clone());
+        let call = world.watcher().spawn(async move {
+            let mut caller = Caller::new(&own, &Default::default(), "restore".into()).with_long_timeout();
+            let request = PutRequest { key: "key".into(), prev_kv: true, ..PutRequest::default() };
+            let connection = caller.connect_to(node).await?;
+            caller.finish(connection.call("KV/Put", &request)).await
+        });
+        let outcome = call.await.expect("clients do not die");
         outcome.map_err(|status| format!("node{node} answers a put of etcd's API with {status:?}"))
     };
     eventually(world, try_any_node).await
-}
-
-async fn put_at(env: &Platform, address: String, has_users: bool) -> Result<PutResponse, Status> {
-    let socket = env.connect(&address).await.map_err(Status::unavailable)?;
-    let spawning = env.clone();
-    let spawner = Spawner(Arc::new(move |task| spawning.spawn("etcd client", task)));
-    let mut connection = Connection::open_with_flow_window(Box::new(socket), &address, spawner, None).await?;
-    if has_users {
-        let login = AuthenticateRequest { name: login::NAME.into(), password: login::TOKEN.into() };
-        let response: AuthenticateResponse = connection.call("Auth/Authenticate", &login).await?;
-        connection.token = Some(response.token.try_into().map_err(Status::invalid)?);
-    }
-    connection.call("KV/Put", &PutRequest { key: "key".into(), prev_kv: true, ..PutRequest::default() }).await
 }
