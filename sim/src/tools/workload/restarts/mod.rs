@@ -80,16 +80,8 @@ fn is_sound(world: &World, node: usize) -> bool {
 fn demand_no_leftovers(world: &World, node: usize) -> Result<(), String> {
     let copy = SimDisk::new(0, node, Trace::new());
     copy.put_back(&world.disk(node).image());
-    let found = probe::without_counting_probes(|| {
-        let engine = match Engine::open(&copy, Path::new(STORE)) {
-            Ok(engine) => engine,
-            Err(error) => return Some(format!("has files that cannot be opened: {error}")),
-        };
-        let found = leftovers::find(&engine.view());
-        // redb would otherwise write a clean shutdown.
-        copy.fence();
-        found
-    });
+    let found = inspect(&copy, |engine| Ok(leftovers::find(&engine.view())));
+    let found = found.map_err(|error| format!("node{node} has files that cannot be opened: {error}"))?;
     found.map_or(Ok(()), |what| Err(format!("node{node} {what}")))
 }
 
@@ -102,14 +94,24 @@ fn rehearse(world: &World, node: usize) {
         return;
     }
     world.record().count("restarts rehearsed", 1);
-    let found = probe::without_counting_probes(|| judge(node, &copy));
+    let found = inspect(&copy, |engine| judge(node, engine));
     for (invariant, why) in found.unwrap_or_else(|error| vec![(Invariant::Durable, error.to_string())]) {
         world.record().violation(invariant, world.now(), format!("if node{node} lost power now: {why}"));
     }
 }
 
-fn judge(node: usize, copy: &SimDisk) -> Result<Vec<(Invariant, String)>, EngineError> {
-    let engine = Engine::open(copy, Path::new(STORE))?;
+/// Opens the engine on a `copy` of a disk, and passes it to `check`. Probes that are reached meanwhile do not count.
+fn inspect<T>(copy: &SimDisk, check: impl FnOnce(&Engine) -> Result<T, EngineError>) -> Result<T, EngineError> {
+    probe::without_counting_probes(|| {
+        let engine = Engine::open(copy, Path::new(STORE))?;
+        let found = check(&engine);
+        // redb would otherwise write a clean shutdown.
+        copy.fence();
+        found
+    })
+}
+
+fn judge(node: usize, engine: &Engine) -> Result<Vec<(Invariant, String)>, EngineError> {
     let mut found = sums::inspect_store(node, &engine.view())?;
     let config = Config::default();
     let config = StoreConfig::new(&config, config.cluster.clone());
@@ -117,7 +119,5 @@ fn judge(node: usize, copy: &SimDisk) -> Result<Vec<(Invariant, String)>, Engine
     for (shard, why) in store.status().quarantine_reasons {
         found.push((Invariant::Quarantined, format!("its replica of {shard} would be out of service: {why}")));
     }
-    // redb would otherwise write a clean shutdown.
-    copy.fence();
     Ok(found)
 }
