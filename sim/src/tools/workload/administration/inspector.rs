@@ -3,7 +3,11 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{Rng, Shard, StoreId};
+use matrixkv::{
+    client::parse_page,
+    config::parse_size,
+    types::{Rng, Shard},
+};
 use serde_json::json;
 
 use super::{
@@ -14,7 +18,7 @@ use crate::{
     check::settings,
     cluster::{
         Cluster,
-        call::{Call, elements, encoded},
+        call::{Call, encoded},
         probe,
     },
     knobs::{pick, seeded_rng},
@@ -71,40 +75,22 @@ pub async fn audit(world: &World, is_inspected: bool) {
 /// Checks that no shard is larger than `shard-capacity`. Only a shard with a single key is exempt, as it cannot split.
 async fn demand_capacity(world: &World, node: usize) -> Result<(), String> {
     let shown = settings::shown(&probe::get(world, node, "/config").await?)?;
-    let capacity = bytes(&shown["shard-capacity"]).ok_or("shard-capacity is no size")?;
-    match too_large(world, node, capacity).await {
-        Some(shard) => Err(format!("shard-capacity is {capacity}, and this one stays larger: {}", show::shard(&shard))),
-        None => Ok(()),
-    }
-}
-
-fn bytes(size: &str) -> Option<u64> {
-    let (number, unit) = size.split_at(size.find(char::is_alphabetic)?);
-    let shift = ["B", "KB", "MB", "GB", "TB"].iter().position(|known| *known == unit)? * 10;
-    Some(number.parse::<u64>().ok()? << shift)
-}
-
-/// Returns the first shard whose first scan page alone exceeds `capacity`.
-async fn too_large(world: &World, node: usize, capacity: u64) -> Option<Shard> {
-    // A page holds about a megabyte, so it cannot exceed a larger capacity.
+    let capacity = parse_size(&shown["shard-capacity"]).ok_or("shard-capacity is no size")?;
+    // Only the first scan page of each shard is measured. A page holds about a megabyte, so it cannot exceed a
+    // larger capacity.
     let shards = if capacity < 1 << 20 { world.model().shards.descriptors() } else { Vec::new() };
     for shard in shards {
         let [Ok(start), Ok(end)] = [&shard.range.start, &shard.range.end].map(|key| str::from_utf8(key)) else {
             continue;
         };
-        let page =
-            Call::get(format!("/scan?start={}&end={}", encoded(start), encoded(end))).to(world, node).await.json();
-        let rows = elements(&page["rows"]);
-        // Count characters, because invalid UTF-8 grows when rendered as text. A binary value is only given in base64.
-        let texts = rows.iter().flat_map(|row| [&row["key"], &row["value"]]).filter_map(|text| text.as_str());
-        let binary = rows.iter().filter_map(|row| row["value-base64"].as_str());
-        let bytes =
-            texts.map(|text| text.chars().count()).chain(binary.map(|text| text.trim_end_matches('=').len() * 3 / 4));
-        if rows.len() > 1 && bytes.sum::<usize>() as u64 > capacity {
-            return Some(shard);
+        let called = Call::get(format!("/scan?start={}&end={}", encoded(start), encoded(end))).to(world, node).await;
+        let rows = parse_page(called.text().as_bytes()).map(|page| page.rows).unwrap_or_default();
+        let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+        if rows.len() > 1 && bytes as u64 > capacity {
+            return Err(format!("shard-capacity is {capacity}, and this one stays larger: {}", show::shard(&shard)));
         }
     }
-    None
+    Ok(())
 }
 
 /// Checks that unsafe commands are rejected, such as giving up or removing a live store that holds replicas, or
@@ -173,11 +159,7 @@ async fn command(world: &World, node: usize, rng: &mut Rng) {
             return;
         }
         if world.now() > until {
-            let StoreId(store) = store;
-            return world.misleads(format!(
-                "{name} for store {store} is answered with {called}, and has no effect on {}",
-                show::shard(now)
-            ));
+            return world.misleads(format!("{call} is answered with {called}, and leaves {}", show::shard(now)));
         }
         world.sleep(GLANCE).await;
     }

@@ -6,11 +6,15 @@ use std::{collections::BTreeSet, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv::{
+    api::{
+        cluster::{Range, ReplicaRole, Shards, StoreState, Stores},
+        operators::{Operator, Operators},
+    },
     types::{Epoch, PeerRole, ShardId, StoreId},
     wire::Health,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::{
     check::settings::LIMITS,
@@ -64,8 +68,14 @@ fn demand(holds: bool, what: &str) -> Judged {
     if holds { Ok(()) } else { Err(what.to_owned()) }
 }
 
-fn number(value: &Value) -> Result<u64, String> {
-    value.as_u64().ok_or_else(|| format!("{value} is no number"))
+fn parse<T: DeserializeOwned>(view: &Value) -> Result<T, String> {
+    T::deserialize(view).map_err(|error| error.to_string())
+}
+
+/// Returns whether a range's bound shows `key`: as text, and also in base64 if the text is not exact.
+fn shows_key(key: &[u8], text: &str, base64: &Option<String>) -> bool {
+    let expected = text.contains(char::REPLACEMENT_CHARACTER).then(|| BASE64_STANDARD.encode(key));
+    text == String::from_utf8_lossy(key) && *base64 == expected
 }
 
 /// Checks that the lists of `/top` are short and sorted by rate, and that their names have no control characters.
@@ -128,10 +138,10 @@ impl Look<'_> {
             (_, Some(503)) => demand(!self.is_calm && view["error"] != "", "only faults are a reason to refuse"),
             (_, Some(status)) if status != 200 => Err("the request is valid".into()),
             ("/status", _) => status(&view),
-            ("/shards" | "/shards?local=true", _) => self.shards(&view),
-            ("/stores", _) => self.stores(&view),
+            ("/shards" | "/shards?local=true", _) => self.shards(parse(&view)?),
+            ("/stores", _) => self.stores(parse(&view)?),
             ("/prophet", _) => self.prophet(&view),
-            ("/operators", _) => self.operators(&view),
+            ("/operators", _) => self.operators(parse(&view)?),
             ("/explain", _) => demand(!elements(&view["explanation"]).is_empty(), "nothing is explained"),
             ("/config", _) => self.world.model().intents.settings.judge_shown(&text, self.began),
             ("/users", _) => self.users(&view),
@@ -164,61 +174,46 @@ impl Look<'_> {
 
     /// Checks that each shard is shown with the descriptor that its replicas had in that epoch, and with the leader of
     /// that term.
-    fn shards(&self, view: &Value) -> Judged {
-        let observer = &self.world.record().observer;
-        number(&view["store-id"])?;
-        for shown in elements(&view["shards"]) {
-            let id = ShardId(number(&shown["shard-id"])?);
-            let (conf_ver, version) = (number(&shown["epoch"]["conf-ver"])?, number(&shown["epoch"]["version"])?);
-            let replicas = elements(&shown["replicas"]);
-            let leaders: Vec<_> = replicas.iter().filter(|replica| replica["role"] == "L").collect();
-            let winner = observer.model().terms.winner(id, number(&shown["term"])?);
-            let is_winner = |leader: &&Value| winner.is_none_or(|winner| leader["replica-id"] == winner.0);
-            demand(leaders.iter().all(is_winner), &format!("{winner:?} leads {id} in that term"))?;
+    fn shards(&self, view: Shards) -> Judged {
+        let model = self.world.model();
+        for shown in view.all() {
+            let id = ShardId(shown.shard_id);
+            let winner = model.terms.winner(id, shown.term);
+            let mut leaders = shown.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leader);
+            let is_winner = leaders.all(|leader| winner.is_none_or(|winner| leader.replica_id == winner.0));
+            demand(is_winner, &format!("{winner:?} leads {id} in that term"))?;
+            let epoch = Epoch { conf_ver: shown.epoch.conf_ver, version: shown.epoch.version };
             // Prophet lists the initial shards, and recovered ones, before any store has created them.
-            let Some(shard) = observer.model().shards.reported(id, Epoch { conf_ver, version }).cloned() else {
-                continue;
-            };
-            let mut range = json!({});
-            for (name, key) in [("start", &shard.range.start), ("end", &shard.range.end)] {
-                let text = String::from_utf8_lossy(key);
-                if text.contains(char::REPLACEMENT_CHARACTER) {
-                    range[format!("{name}-base64")] = BASE64_STANDARD.encode(key).into();
-                }
-                range[name] = text.into();
-            }
-            let peers =
-                shard.peers.iter().map(|peer| json!([peer.replica.0, peer.store.0, peer.role == PeerRole::Learner]));
-            let shown_peers =
-                replicas.iter().map(|peer| json!([peer["replica-id"], peer["store-id"], peer["learner"]]));
-            demand(
-                shown["range"] == range && peers.eq(shown_peers),
-                &format!("{id} was {}", crate::show::shard(&shard)),
-            )?;
+            let Some(shard) = model.shards.reported(id, epoch) else { continue };
+            let Range { start, end, start_base64, end_base64 } = &shown.range;
+            let has_range =
+                shows_key(&shard.range.start, start, start_base64) && shows_key(&shard.range.end, end, end_base64);
+            let peers = shard.peers.iter().map(|peer| (peer.replica.0, peer.store.0, peer.role == PeerRole::Learner));
+            let shown_peers = shown.replicas.iter().map(|peer| (peer.replica_id, peer.store_id, peer.learner));
+            demand(has_range && peers.eq(shown_peers), &format!("{id} was {}", crate::show::shard(shard)))?;
         }
         Ok(())
     }
 
-    fn stores(&self, view: &Value) -> Judged {
-        let (knobs, stores) = (self.world.knobs(), elements(&view["stores"]));
-        demand(view["fresh"] == true || !self.is_calm, "Prophet answers in a calm cluster")?;
-        for store in stores {
+    fn stores(&self, Stores { fresh, stores }: Stores) -> Judged {
+        let knobs = self.world.knobs();
+        demand(fresh || !self.is_calm, "Prophet answers in a calm cluster")?;
+        for store in &stores {
             let node =
-                (0..knobs.nodes).find(|node| store["name"] == self.world.name(*node)).ok_or("there is no such node")?;
-            let labels =
-                if knobs.zones > 0 { json!([["zone", format!("z{}", zone(node, knobs.zones))]]) } else { json!([]) };
-            demand(store["labels"] == labels, &format!("node{node} has the labels {labels}"))?;
+                (0..knobs.nodes).find(|node| store.name == self.world.name(*node)).ok_or("there is no such node")?;
+            let label = (knobs.zones > 0).then(|| ("zone".to_owned(), format!("z{}", zone(node, knobs.zones))));
+            demand(store.labels == label.as_slice(), &format!("node{node} has the label {label:?}"))?;
             let config = self.world.options(node).config;
             // Compare only the host: a node that was just assigned new ports may not have restarted with them yet.
             let host = config.addr_advertise_raft.split(':').next().unwrap_or_default();
-            let is_own = |field: &str| store[field].as_str().is_some_and(|at| at.starts_with(host));
-            demand(is_own("raft-address") && is_own("client-address"), &format!("node{node} is elsewhere"))?;
-            demand(number(&store["leader-count"])? <= number(&store["shard-count"])?, "a leader is a replica")?;
+            let is_own = store.raft_address.starts_with(host) && store.client_address.starts_with(host);
+            demand(is_own, &format!("node{node} is elsewhere"))?;
+            demand(store.leader_count <= store.shard_count, "a leader is a replica")?;
         }
         let model = self.world.model();
-        let known_by = if view["fresh"] == true { model.known_by(self.began) } else { Duration::ZERO };
+        let known_by = if fresh { model.known_by(self.began) } else { Duration::ZERO };
         model.intents.removed_stores.iter().filter(|(_, at)| *at <= known_by).try_for_each(|(id, _)| {
-            let is_removed = stores.iter().any(|store| store["store-id"] == *id && store["state"] == "removed");
+            let is_removed = stores.iter().any(|store| store.store_id == *id && store.state == StoreState::Removed);
             demand(is_removed, &format!("{} was removed", StoreId(*id)))
         })
     }
@@ -261,20 +256,9 @@ impl Look<'_> {
     }
 
     /// Checks the operator lists. An operator may start only while fewer than the limit for its kind are running.
-    fn operators(&self, view: &Value) -> Judged {
-        #[derive(Deserialize)]
-        struct Operator {
-            kind: String,
-            steps: Vec<String>,
-            done: usize,
-            outcome: String,
-            age_ms: u64,
-        }
-        let list =
-            |name: &str| serde_json::from_value::<Vec<Operator>>(view[name].clone()).map_err(|why| why.to_string());
-        let (running, recent) = (list("running")?, list("recent")?);
-        demand(number(&view["total"])? >= (running.len() + recent.len()) as u64, "the total lacks some")?;
-        let is_running = |operator: &Operator| operator.outcome.is_empty() && operator.done < operator.steps.len();
+    fn operators(&self, Operators { running, recent, total, .. }: Operators) -> Judged {
+        demand(total >= (running.len() + recent.len()) as u64, "the total lacks some")?;
+        let is_running = |one: &Operator| one.outcome.is_empty() && (one.done as usize) < one.steps.len();
         demand(running.iter().all(is_running) && !recent.iter().any(is_running), "an operator is in the wrong list")?;
         let model = self.world.model();
         LIMITS.iter().try_for_each(|(kind, limit)| {
@@ -304,7 +288,7 @@ fn hides_tokens(user: &Value) -> bool {
 }
 
 fn status(view: &Value) -> Judged {
-    let health: Health = serde_json::from_value(view.clone()).map_err(|error| error.to_string())?;
+    let health: Health = parse(view)?;
     let troubled = health.shards_unavailable + health.shards_leaderless + health.shards_short;
     let has_risk = elements(&view["problems"]).iter().any(|problem| problem["severity"] != "notice");
     demand(view["healthy"] == !has_risk, "the verdict and the problems disagree")?;
@@ -323,6 +307,7 @@ fn metrics(text: &str) -> Judged {
 #[cfg(test)]
 mod tests {
     use matrixkv::api::users::{Role, User};
+    use serde_json::json;
 
     use super::*;
 

@@ -4,11 +4,15 @@
 
 use std::time::Duration;
 
-use matrixkv::{config::parse_duration, etcd_layer::rows::is_reserved_key, types::Shard};
-use serde_json::Value;
+use matrixkv::{
+    api::{cluster::Shards, status::Status},
+    config::parse_duration,
+    etcd_layer::rows::is_reserved_key,
+    types::Shard,
+};
 
 use crate::{
-    cluster::{Cluster, call::elements, probe},
+    cluster::{Cluster, probe},
     show,
     world::World,
 };
@@ -69,15 +73,13 @@ async fn judge(world: &World, merges: bool) -> Result<(), String> {
         return Err(format!("this one has no rows, and is not merged: {}", show::shard(&shard)));
     }
     let node = *world.nodes_up().last().ok_or("no node is up")?;
-    let view = async |path| {
-        serde_json::from_str::<Value>(&probe::get(world, node, path).await?).map_err(|why| why.to_string())
-    };
-    let (counted, shown) = (view("/status").await?["shards"].as_u64(), view("/shards").await?);
-    let mut shown: Vec<_> = elements(&shown["shards"]).iter().filter_map(|shard| shard["shard-id"].as_u64()).collect();
+    let Status { shards: counted, .. } = probe::get_json(world, node, "/status").await?;
+    let listed: Shards = probe::get_json(world, node, "/shards").await?;
+    let mut shown: Vec<_> = listed.all().iter().map(|shard| shard.shard_id).collect();
     shown.sort_unstable();
     let living: Vec<_> = observer.model().shards.iter().map(|shard| shard.id.0).collect();
-    if counted != Some(living.len() as u64) || shown != living {
-        return Err(format!("node{node} counts {counted:?} shards and shows {shown:?}, and there are {living:?}"));
+    if counted != living.len() || shown != living {
+        return Err(format!("node{node} counts {counted} shards and shows {shown:?}, and there are {living:?}"));
     }
     Ok(())
 }
