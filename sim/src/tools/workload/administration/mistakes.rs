@@ -24,7 +24,7 @@ pub async fn make(world: &World, node: usize, number: u64) -> Result<(), String>
 }
 
 fn all(world: &World) -> Vec<(Call, u16)> {
-    let invalid = malformed().into_iter().chain(commands(world)).chain(users()).chain(ranges());
+    let invalid = malformed().into_iter().chain(commands(world)).chain(users());
     let harmless = || Call::post("/prophet", json!({ "lost": [] }));
     let others = [
         (harmless(), 200),
@@ -77,6 +77,11 @@ fn malformed() -> Vec<Call> {
         "/get?key=%ff",
         "/kv/a%2",
         "/kv/a?ttl=1s",
+        "/watch?token=AQID",
+        "/watch?key=a&prefix=a",
+        "/watch?start=b&end=a",
+        "/watch?list=yes",
+        "/watch?from=a",
     ];
     let bodies = [
         ("/operators", "{"),
@@ -93,22 +98,6 @@ fn malformed() -> Vec<Call> {
         ("/split", r#"{"key":1}"#),
         ("/split", r#"{"at":"a"}"#),
         ("/set", r#"{"key":"a"}"#),
-    ];
-    let long =
-        Call::post("/config", json!({ "key": "location-labels", "value": json!(["z".repeat(1024)]).to_string() }));
-    paths
-        .map(Call::get)
-        .into_iter()
-        .chain(bodies.map(|(path, body)| Call::new("POST", path, body)))
-        .chain([long])
-        .collect()
-}
-
-/// Returns invalid watch, range deletion and merge requests.
-fn ranges() -> Vec<Call> {
-    let paths =
-        ["/watch?token=AQID", "/watch?key=a&prefix=a", "/watch?start=b&end=a", "/watch?list=yes", "/watch?from=a"];
-    let bodies = [
         ("/watch", r#"{"token":"*"}"#),
         ("/delete-range", "{}"),
         ("/delete-range", r#"{"prefix":""}"#),
@@ -120,7 +109,9 @@ fn ranges() -> Vec<Call> {
         ("/merge", r#"{"key":""}"#),
         ("/merge", r#"{"key":"no shard begins here"}"#),
     ];
-    paths.map(Call::get).into_iter().chain(bodies.map(|(path, body)| Call::new("POST", path, body))).collect()
+    let labels = json!({ "key": "location-labels", "value": json!(["z".repeat(1024)]).to_string() });
+    let posts = bodies.map(|(path, body)| Call::new("POST", path, body));
+    paths.map(Call::get).into_iter().chain(posts).chain([Call::post("/config", labels)]).collect()
 }
 
 /// Returns each `/operators` command, aimed at a shard, store or member that does not exist.
