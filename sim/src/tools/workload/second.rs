@@ -100,12 +100,12 @@ pub async fn run(first: &World, name: &str, knobs: Knobs, story: impl AsyncFnOnc
     reporter.begin_cluster(name);
     let world = first.another(knobs);
     world.net().keep_old_envelopes();
-    let is_told = story(world.clone()).await.is_some();
+    let is_complete = story(world.clone()).await.is_some();
     // Check the history even after a failed step, because it may show the cause.
     judge_clients(&world);
     world.abandon().await;
     reporter.end_cluster();
-    is_told
+    is_complete
 }
 
 /// Checks the requests so far, and removes them from the record.
@@ -132,12 +132,12 @@ pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()
     }
     (driver().follow)(world, &plan).await;
     judge_clients(world);
-    is_sound(world)
+    no_violation(world)
 }
 
 /// Injects up to `most` faults into the running nodes, one after another, and heals them. The steps of a restore or a
 /// join take only milliseconds, so half of the faults are triggered by their probes.
-pub async fn harm(world: &World, most: u64, mut rng: Rng) {
+pub async fn inject_faults(world: &World, most: u64, mut rng: Rng) {
     let kinds = [["at-probe"; 5], ["armed-crash", "power-loss-all", "isolate", "cut-link", "held-messages"]].concat();
     let areas = [Subsystem::Fencing, Subsystem::Bootstrap, Subsystem::Recovery];
     let mut plan = Plan::empty(Duration::ZERO);
@@ -162,7 +162,7 @@ fn draw_fault(kinds: &[&str], areas: &[Subsystem], knobs: &Knobs, rng: &mut Rng)
     fault
 }
 
-fn is_sound(world: &World) -> Option<()> {
+fn no_violation(world: &World) -> Option<()> {
     (!world.record().observer.reporter().is_violated()).then_some(())
 }
 
@@ -176,7 +176,7 @@ pub fn fail<T>(world: &World, invariant: Invariant, why: String) -> Option<T> {
 pub async fn eventually<T>(world: &World, mut reach: impl AsyncFnMut() -> Result<T, String>) -> Option<T> {
     let mut reached = None;
     probe::eventually(world, async || {
-        if is_sound(world).is_some() {
+        if no_violation(world).is_some() {
             reached = Some(reach().await?);
         }
         Ok(())
@@ -245,7 +245,7 @@ pub async fn demand_exit(world: &World, nodes: &[usize], reason: &str) -> Option
             return fail(world, Invariant::Stopped, format!("node{node} runs on, although {reason}"));
         }
         world.sleep(millis(200)).await;
-        is_sound(world)?;
+        no_violation(world)?;
     }
     Some(())
 }

@@ -30,7 +30,7 @@ use crate::{
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The interval for polling whether a command has taken effect.
-const GLANCE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Sends admin requests, some of them invalid, to random nodes until `until`, and checks the responses.
 pub async fn inspect(world: World, until: Duration) {
@@ -40,12 +40,12 @@ pub async fn inspect(world: World, until: Duration) {
         if !up.is_empty() {
             let node = pick(&mut rng, &up);
             let is_calm = world.model().is_calm_since(world.now());
-            let judged = match rng.below(12) {
+            let checked = match rng.below(12) {
                 0 if node < world.knobs().prophet_nodes => views::look_at_member(&world, node, is_calm).await,
                 0..5 => mistakes::make(&world, node, rng.nonzero_id()).await,
                 _ => views::look(&world, node, pick(&mut rng, &PATHS), is_calm).await,
             };
-            judged.unwrap_or_else(|why| world.misleads(why));
+            checked.unwrap_or_else(|why| world.misleads(why));
         }
         world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
     }
@@ -161,6 +161,6 @@ async fn command(world: &World, node: usize, rng: &mut Rng) {
         if world.now() > until {
             return world.misleads(format!("{call} is answered with {called}, and leaves {}", show::shard(now)));
         }
-        world.sleep(GLANCE).await;
+        world.sleep(POLL_INTERVAL).await;
     }
 }

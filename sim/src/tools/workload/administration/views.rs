@@ -62,9 +62,9 @@ struct Look<'a> {
     is_calm: bool,
 }
 
-type Judged = Result<(), String>;
+type Checked = Result<(), String>;
 
-fn demand(holds: bool, what: &str) -> Judged {
+fn demand(holds: bool, what: &str) -> Checked {
     if holds { Ok(()) } else { Err(what.to_owned()) }
 }
 
@@ -79,7 +79,7 @@ fn shows_key(key: &[u8], text: &str, base64: &Option<String>) -> bool {
 }
 
 /// Checks that the lists of `/top` are short and sorted by rate, and that their names have no control characters.
-fn top(view: &Value) -> Judged {
+fn top(view: &Value) -> Checked {
     ["users", "addresses", "keys"].into_iter().try_for_each(|list| {
         let all = view[list].as_array().ok_or(format!("it has no {list}"))?;
         let is_text = |busy: &Value| busy["name"].as_str().is_some_and(|name| !name.contains(char::is_control));
@@ -90,20 +90,20 @@ fn top(view: &Value) -> Judged {
 
 /// Requests one of [`PATHS`] from `node`, and checks the response. With `is_calm`, the response must be that of a
 /// cluster without faults.
-pub async fn look(world: &World, node: usize, path: &str, is_calm: bool) -> Judged {
+pub async fn look(world: &World, node: usize, path: &str, is_calm: bool) -> Checked {
     let look = Look { world, node, began: world.now(), is_calm };
     let call = Call::get(if path == "/explain" { look.explain_path() } else { path.to_owned() });
     let called = if path == "/status" { health::ask(world, node, None).await } else { call.to(world, node).await };
-    look.judge(path, &called).map_err(|why| format!("{why}: node{node} answers {call} with {called}"))
+    look.check(path, &called).map_err(|why| format!("{why}: node{node} answers {call} with {called}"))
 }
 
 /// Checks `/members` and `/health` at the client URL of the Prophet member on `node`.
-pub async fn look_at_member(world: &World, node: usize, is_calm: bool) -> Judged {
+pub async fn look_at_member(world: &World, node: usize, is_calm: bool) -> Checked {
     for path in ["/members", "/health"] {
         let look = Look { world, node, began: world.now(), is_calm };
         let called = Call::get(path).at(world, world.member_address(node), PATIENCE).await;
         let explain = |why| format!("{why}: Prophet's client URL on node{node} answers {path} with {called}");
-        look.judge_member(path, &called).map_err(explain)?;
+        look.check_member(path, &called).map_err(explain)?;
     }
     Ok(())
 }
@@ -122,7 +122,7 @@ impl Look<'_> {
         format!("/explain?shard={}", place.map_or(1, |place| shards[place].id.0))
     }
 
-    fn judge(&self, path: &str, called: &Called) -> Judged {
+    fn check(&self, path: &str, called: &Called) -> Checked {
         let (text, view) = (called.text(), called.json());
         match (path, called.status()) {
             (_, None) => demand(!self.is_calm, "a calm cluster answers"),
@@ -159,7 +159,7 @@ impl Look<'_> {
         }
     }
 
-    fn ready(&self, path: &str, status: u16, view: &Value) -> Judged {
+    fn ready(&self, path: &str, status: u16, view: &Value) -> Checked {
         let is_ready = view["status"] == "ready";
         demand(status == if is_ready { 200 } else { 503 }, "status and body disagree")?;
         demand(is_ready == (view["error"] == ""), "a reason belongs to a node that is not ready")?;
@@ -174,7 +174,7 @@ impl Look<'_> {
 
     /// Checks that each shard is shown with the descriptor that its replicas had in that epoch, and with the leader of
     /// that term.
-    fn shards(&self, view: Shards) -> Judged {
+    fn shards(&self, view: Shards) -> Checked {
         let model = self.world.model();
         for shown in view.all() {
             let id = ShardId(shown.shard_id);
@@ -195,7 +195,7 @@ impl Look<'_> {
         Ok(())
     }
 
-    fn stores(&self, Stores { fresh, stores }: Stores) -> Judged {
+    fn stores(&self, Stores { fresh, stores }: Stores) -> Checked {
         let knobs = self.world.knobs();
         demand(fresh || !self.is_calm, "Prophet answers in a calm cluster")?;
         for store in &stores {
@@ -218,7 +218,7 @@ impl Look<'_> {
         })
     }
 
-    fn prophet(&self, view: &Value) -> Judged {
+    fn prophet(&self, view: &Value) -> Checked {
         demand(view["fresh"] == true || !self.is_calm, "Prophet answers in a calm cluster")?;
         let members = self.members(view)?;
         demand(!self.is_calm || members == self.world.model().intents.members, "Prophet has other members")?;
@@ -238,7 +238,7 @@ impl Look<'_> {
 
     /// Checks a response from a Prophet member. A removed member knows no leader, and lists the other members as it
     /// last knew them.
-    fn judge_member(&self, path: &str, called: &Called) -> Judged {
+    fn check_member(&self, path: &str, called: &Called) -> Checked {
         let (view, members) = (called.json(), self.world.model().intents.members.clone());
         let is_member = members.contains(&self.node);
         match (path, called.status()) {
@@ -256,7 +256,7 @@ impl Look<'_> {
     }
 
     /// Checks the operator lists. An operator may start only while fewer than the limit for its kind are running.
-    fn operators(&self, Operators { running, recent, total, .. }: Operators) -> Judged {
+    fn operators(&self, Operators { running, recent, total, .. }: Operators) -> Checked {
         demand(total >= (running.len() + recent.len()) as u64, "the total lacks some")?;
         let is_running = |one: &Operator| one.outcome.is_empty() && (one.done as usize) < one.steps.len();
         demand(running.iter().all(is_running) && !recent.iter().any(is_running), "an operator is in the wrong list")?;
@@ -272,7 +272,7 @@ impl Look<'_> {
         })
     }
 
-    fn users(&self, view: &Value) -> Judged {
+    fn users(&self, view: &Value) -> Checked {
         demand(view["users"].is_array() && elements(&view["users"]).iter().all(hides_tokens), "a token may be shown")?;
         demand(self.world.knobs().has_users || elements(&view["users"]).is_empty(), "no user was added")
     }
@@ -287,7 +287,7 @@ fn hides_tokens(user: &Value) -> bool {
     user.as_object().is_some_and(|user| user.iter().all(is_harmless))
 }
 
-fn status(view: &Value) -> Judged {
+fn status(view: &Value) -> Checked {
     let health: Health = parse(view)?;
     let troubled = health.shards_unavailable + health.shards_leaderless + health.shards_short;
     let has_risk = elements(&view["problems"]).iter().any(|problem| problem["severity"] != "notice");
@@ -296,7 +296,7 @@ fn status(view: &Value) -> Judged {
     demand(health.problems.is_sorted_by_key(|problem| problem.severity), "the most urgent problem comes first")
 }
 
-fn metrics(text: &str) -> Judged {
+fn metrics(text: &str) -> Checked {
     let mut samples = text.lines().filter(|line| !line.starts_with('#'));
     let is_sample =
         |line: &str| line.rsplit_once(' ').is_some_and(|(_, value)| value.parse::<f64>().is_ok_and(|n| n >= 0.0));

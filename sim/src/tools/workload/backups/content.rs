@@ -107,7 +107,7 @@ impl Content {
     }
 
     /// Compares this backup with a cluster whose restore started `age` ago. Fails with the first difference.
-    pub fn judge_restored(&self, restored: &Content, age: Duration) -> Result<(), String> {
+    pub fn check_restored(&self, restored: &Content, age: Duration) -> Result<(), String> {
         compare(&restored.rows, &self.rows, |_| true, aged_up_to(age))?;
         for (part, wanted) in [("users", &self.users_after_restore()), ("settings", &self.metadata["settings"])] {
             let found = &restored.metadata[part];
@@ -177,11 +177,11 @@ mod tests {
     #[test]
     fn each_difference_is_found() {
         let backup = "# ttl 5000ms\na\t1\nb\t\\x00\n# metadata {\"users\":[1],\"settings\":2}\n";
-        let judge = |old: &str, new: &str, seconds| {
+        let check = |old: &str, new: &str, seconds| {
             let restored = Content::default().with_files(&backup.replace(old, new));
-            Content::default().with_files(backup).judge_restored(&restored, Duration::from_secs(seconds)).is_ok()
+            Content::default().with_files(backup).check_restored(&restored, Duration::from_secs(seconds)).is_ok()
         };
-        assert!(judge("5000", "4000", 1) && judge("# ttl 5000ms\na\t1\n", "", 5));
+        assert!(check("5000", "4000", 1) && check("# ttl 5000ms\na\t1\n", "", 5));
         for (old, new) in [
             ("5000", "5001"),
             ("5000", "3900"),
@@ -193,7 +193,7 @@ mod tests {
             ("[1]", "[]"),
             (":2", ":3"),
         ] {
-            assert!(!judge(old, new, 1), "{old:?} became {new:?}");
+            assert!(!check(old, new, 1), "{old:?} became {new:?}");
         }
     }
 
@@ -203,8 +203,8 @@ mod tests {
             let users = format!(r#"[{{"name":"a"{owner}}},{{"name":"b","keyspace":"a"}},{{"name":"c"{other}}}]"#);
             Content::default().with_files(&format!(r#"# metadata {{"users":{users}}}"#))
         };
-        let judge = |owner, other| with_users("", "").judge_restored(&with_users(owner, other), Duration::ZERO).is_ok();
+        let check = |owner, other| with_users("", "").check_restored(&with_users(owner, other), Duration::ZERO).is_ok();
         let [own, other] = [r#","keyspace":"a""#, r#","keyspace":"c""#];
-        assert_eq!([judge(own, ""), judge("", ""), judge(other, ""), judge(own, other)], [true, false, false, false]);
+        assert_eq!([check(own, ""), check("", ""), check(other, ""), check(own, other)], [true, false, false, false]);
     }
 }

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The directory of the full backup, followed by those of the incremental backups.
-pub const BACKUP_FOLDERS: [&str; 3] = ["/backup", "/first-increment", "/second-increment"];
+pub const BACKUP_DIRS: [&str; 3] = ["/backup", "/first-increment", "/second-increment"];
 
 /// Uses small pages, so that each shard needs several.
 pub const BACKUP_PACE: Pace = Pace { rate: Some(1), page_bytes: 2048 };
@@ -46,11 +46,11 @@ pub const BACKUP_PREFIX: &[u8] = b"\0\0backup/";
 pub const TTL: Duration = Duration::from_secs(1000 * 24 * 3600);
 
 /// A backup that pauses for this long loses its consistent snapshot, and must start over.
-const OUTLASTS_CUT: Duration = Duration::from_secs(12);
+const OUTLASTS_SNAPSHOT: Duration = Duration::from_secs(12);
 
 /// A complete backup.
 pub struct BackedUp {
-    /// The disk with [`BACKUP_FOLDERS`].
+    /// The disk with [`BACKUP_DIRS`].
     pub disk: SimDisk,
     /// The content of the backup's chain of files, as parsed by the simulator.
     pub content: Content,
@@ -59,7 +59,7 @@ pub struct BackedUp {
 
 /// The backup that is restored.
 pub enum Source {
-    /// The last backup in [`BACKUP_FOLDERS`] after this many increments.
+    /// The last backup in [`BACKUP_DIRS`] after this many increments.
     Increments(usize),
     Point(Chain),
 }
@@ -98,14 +98,14 @@ pub async fn back_up_under_faults(
     keys.write(&world, &env, &mut rng, at).await;
     world.sleep_until(at).await;
     let mut content = Content::default();
-    for (number, folder) in BACKUP_FOLDERS.into_iter().enumerate().take(1 + increments) {
+    for (number, folder) in BACKUP_DIRS.into_iter().enumerate().take(1 + increments) {
         let mut base = None;
         if number > 0 {
             // Meanwhile the other clients' keys change too, and their shards split and move.
             world.sleep(rng.duration(Duration::ZERO, heal_at / 6)).await;
             keys.change(&world, &env, &mut rng, number).await;
             at = world.now();
-            match Backup::open(&env.shared_disk(), Path::new(BACKUP_FOLDERS[number - 1])) {
+            match Backup::open(&env.shared_disk(), Path::new(BACKUP_DIRS[number - 1])) {
                 Ok(backup) => base = Some(backup),
                 Err(why) => return wrong(&world, format!("cannot be opened: {why}")),
             }
@@ -115,7 +115,7 @@ pub async fn back_up_under_faults(
         content = content.with_files(&text(env.disk(), Path::new(folder)));
         let what = format!("the backup in {folder}");
         if backup.is_of_one_moment() {
-            judge_moment(&world, &content, &what, at..=world.now());
+            check_snapshot(&world, &content, &what, at..=world.now());
         } else {
             // Only a backup from a consistent snapshot includes the etcd keyspaces.
             compare_with_model(&world, &content, &what, without_reserved(KeyRange::all()), at..=world.now());
@@ -123,8 +123,8 @@ pub async fn back_up_under_faults(
         if moments == Moments::One && !backup.is_of_one_moment() {
             return wrong(&world, "is not of one moment".into());
         }
-        let judged = judge(&world, &backup, &content, &keys, has_user, at);
-        if let Err(why) = judged.and_then(|()| ttls::judge(&world, clocks, &content, &[at..=world.now()])) {
+        let checked = check(&world, &backup, &content, &keys, has_user, at);
+        if let Err(why) = checked.and_then(|()| ttls::check(&world, clocks, &content, &[at..=world.now()])) {
             return wrong(&world, why);
         }
     }
@@ -140,7 +140,7 @@ async fn copy(
     (folder, base): (&str, Option<&Backup>),
     moments: Moments,
 ) -> Option<Backup> {
-    let mut patience = Some(rng.duration(Duration::from_millis(5), Duration::from_millis(300)));
+    let mut timeout = Some(rng.duration(Duration::from_millis(5), Duration::from_millis(300)));
     let is_after_file = rng.chance(0.4);
     loop {
         let began = world.now();
@@ -154,12 +154,12 @@ async fn copy(
         let place = Place::new(&env.shared_disk(), Path::new(folder));
         let copying = back_up_since(env, &nodes, place, base, BACKUP_PACE, moments, on_progress);
         let copying = with_failing_calls(world, copying);
-        let copied = match patience.take() {
+        let copied = match timeout.take() {
             Some(_) if is_after_file => match select(pin!(copying), pin!(file.signal().raised())).await {
                 Either::Left((copied, _)) => Some(copied),
                 Either::Right(_) => None,
             },
-            Some(patience) => within(env, patience, copying).await,
+            Some(timeout) => within(env, timeout, copying).await,
             None => Some(copying.await),
         };
         match copied {
@@ -169,7 +169,7 @@ async fn copy(
             // The interruption may come after the last file, while the snapshot is being released.
             None => match Backup::open(&env.shared_disk(), Path::new(folder)) {
                 Ok(complete) => return Some(complete),
-                Err(_) if is_after_file && rng.chance(0.5) => world.sleep(OUTLASTS_CUT).await,
+                Err(_) if is_after_file && rng.chance(0.5) => world.sleep(OUTLASTS_SNAPSHOT).await,
                 Err(_) => {}
             },
         }
@@ -203,7 +203,7 @@ pub fn must_succeed(world: &World, began: Duration) -> bool {
 }
 
 /// Checks a backup that must be a consistent snapshot of some instant in `during`.
-pub fn judge_moment(world: &World, content: &Content, what: &str, during: RangeInclusive<Duration>) {
+pub fn check_snapshot(world: &World, content: &Content, what: &str, during: RangeInclusive<Duration>) {
     for range in content.without_dead_rows(KeyRange::all()) {
         compare_with_model(world, content, what, range, during.clone());
     }
@@ -311,7 +311,7 @@ pub fn text(disk: &dyn Disk, folder: &Path) -> String {
 }
 
 /// Compares a backup that started at `began` with what the simulator knows.
-fn judge(
+fn check(
     world: &World,
     backup: &Backup,
     content: &Content,
@@ -334,6 +334,6 @@ fn judge(
     }
     let settings = content.metadata["settings"].as_object().into_iter().flatten();
     let settings: Vec<Value> = settings.map(|(key, value)| json!({ "key": key, "value": value })).collect();
-    let judged = model.intents.settings.judge_shown(&json!({ "settings": settings }).to_string(), known_by);
-    judged.map_err(|why| format!("has a wrong setting: {why}"))
+    let checked = model.intents.settings.judge_shown(&json!({ "settings": settings }).to_string(), known_by);
+    checked.map_err(|why| format!("has a wrong setting: {why}"))
 }

@@ -25,7 +25,7 @@ use matrixkv_backup::{
 use super::{
     content::{Content, Rows, compare},
     copy::{
-        BACKUP_PACE, BACKUP_PREFIX, BackedUp, OwnKeys, Source, judge_moment, must_succeed, nodes_in_turn, text,
+        BACKUP_PACE, BACKUP_PREFIX, BackedUp, OwnKeys, Source, check_snapshot, must_succeed, nodes_in_turn, text,
         with_failing_calls, wrong,
     },
     ttls::{self, Clocks},
@@ -35,9 +35,9 @@ use crate::{cluster::Cluster, env::WallClock, knobs::seeded_rng, workload::trans
 /// The pause between two points. It is shorter than the product's, because runs are short.
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_millis(1500);
 /// A fault-free cluster must produce a restorable point within this time. Abandoned snapshots linger for ten seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of points per run that are compared with the model, besides those compared with full backups.
-const JUDGED_MAX: usize = 40;
+const CHECKED_MAX: usize = 40;
 const SCRATCH: &str = "/scratch";
 /// The milliseconds by which the wall clock of the backup's machine occasionally steps forward.
 const CLOCK_STEP: i64 = 3_600_000;
@@ -53,7 +53,7 @@ struct Series {
     /// The full backup in progress, which yields its entry of `roots` if it succeeds.
     running: Option<JoinHandle<Option<(PathBuf, Root)>>>,
     /// The interval within which each consistent snapshot was taken.
-    cuts: BTreeMap<ConsistentSnapshotId, RangeInclusive<Duration>>,
+    snapshots: BTreeMap<ConsistentSnapshotId, RangeInclusive<Duration>>,
 }
 
 impl Series {
@@ -116,24 +116,21 @@ impl Series {
             let catalog = self.catalog();
             let is_running = self.running.is_some();
             if !is_running
-                && catalog.latest(|_| true).is_some_and(|chain| *self.cuts[&chain.last().cut].start() > heal_at)
+                && catalog.latest(|_| true).is_some_and(|chain| *self.snapshots[&chain.last().cut].start() > heal_at)
             {
                 return Ok(());
             }
-            if began.checked_sub(PATIENCE).is_some_and(|since| since > heal_at && must_succeed(world, since)) {
+            if began.checked_sub(TIMEOUT).is_some_and(|since| since > heal_at && must_succeed(world, since)) {
                 return Err(format!("makes no point that can be restored: {last_error}"));
             }
             let is_restorable = matches!(catalog.newest(), Some((_, Some(_))));
             let is_root = !is_running && (!is_restorable || rng.chance(0.15));
-            let patience = if began < heal_at && rng.chance(0.1) {
-                rng.duration(Duration::ZERO, *PAUSE.start())
-            } else {
-                PATIENCE
-            };
+            let timeout =
+                if began < heal_at && rng.chance(0.1) { rng.duration(Duration::ZERO, *PAUSE.start()) } else { TIMEOUT };
             let nodes = nodes_in_turn(world, rng);
             let recording = async {
                 let snapshot = recorder.snapshot().await?;
-                self.cuts.insert(snapshot.cut(), began..=world.now());
+                self.snapshots.insert(snapshot.cut(), began..=world.now());
                 if is_root {
                     self.folders.push(format!("/series/{}", self.folders.len()).into());
                 }
@@ -144,7 +141,7 @@ impl Series {
                 }
                 Ok(())
             };
-            let outcome: Option<Result<(), PointError>> = within(&world.watcher_env(), patience, recording).await;
+            let outcome: Option<Result<(), PointError>> = within(&world.watcher_env(), timeout, recording).await;
             if let Some(Err(error)) = &outcome {
                 last_error = error.to_string();
             }
@@ -155,7 +152,7 @@ impl Series {
     }
 
     /// Checks the points, and returns the chain and content of a random one.
-    fn judge(&self, world: &World, rng: &mut Rng, clocks: Clocks) -> Result<(Chain, Content), String> {
+    fn check(&self, world: &World, rng: &mut Rng, clocks: Clocks) -> Result<(Chain, Content), String> {
         let points = self.points();
         for (folder, root) in &self.roots {
             let mut earlier = self.roots.clone();
@@ -163,9 +160,9 @@ impl Series {
             let point = points.iter().find(|point| point.cut == root.cut).expect("its point comes first");
             if let Some(chain) = self.chain_of(point, &earlier) {
                 let full = Content::default().with_files(&text(self.env.disk(), folder));
-                let cuts = self.cuts[&chain.points[0].cut].clone();
-                let is_calm = clocks.are_right && world.model().is_calm_since(*cuts.start());
-                let passed = self.cuts[&point.cut].end().saturating_sub(*cuts.start());
+                let snapshots = self.snapshots[&chain.points[0].cut].clone();
+                let is_calm = clocks.are_right && world.model().is_calm_since(*snapshots.start());
+                let passed = self.snapshots[&point.cut].end().saturating_sub(*snapshots.start());
                 // Allow an error: each point ages keys by the smallest clock advance of any shard, and the stores do
                 // not take their snapshots at the same time.
                 let ttl_error_max = if is_calm { passed / 4 + Duration::from_millis(500) } else { Duration::MAX };
@@ -181,13 +178,13 @@ impl Series {
         }
         let mut chains = Vec::from_iter(points.iter().filter_map(|point| self.chain_of(point, &self.roots)));
         let mut last = None;
-        for _ in 0..JUDGED_MAX.min(chains.len()) {
+        for _ in 0..CHECKED_MAX.min(chains.len()) {
             let chain = chains.swap_remove(rng.below(chains.len() as u64) as usize);
             let content = content_of(&self.env, &chain)?;
             let what = format!("the backup's point {}", chain.last().name());
-            judge_moment(world, &content, &what, self.cuts[&chain.last().cut].clone());
-            let windows = Vec::from_iter(chain.points.iter().map(|point| self.cuts[&point.cut].clone()));
-            ttls::judge(world, clocks, &content, &windows).map_err(|why| format!("{} {why}", chain.last().name()))?;
+            check_snapshot(world, &content, &what, self.snapshots[&chain.last().cut].clone());
+            let windows = Vec::from_iter(chain.points.iter().map(|point| self.snapshots[&point.cut].clone()));
+            ttls::check(world, clocks, &content, &windows).map_err(|why| format!("{} {why}", chain.last().name()))?;
             last = Some((chain, content));
         }
         Ok(last.expect("a point can be restored"))
@@ -222,7 +219,7 @@ pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks
         folders: Vec::new(),
         roots: BTreeMap::new(),
         running: None,
-        cuts: BTreeMap::new(),
+        snapshots: BTreeMap::new(),
     };
     let changing = async {
         let mut rng = seeded_rng(world.knobs().seed, "backup");
@@ -237,7 +234,7 @@ pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks
         let _ = program.delete_prefix([BACKUP_PREFIX, b"c"].concat()).await;
     };
     let ((), recorded) = join(changing, with_failing_calls(&world, series.record(&world, &mut rng, heal_at))).await;
-    match recorded.and_then(|()| series.judge(&world, &mut rng, clocks)) {
+    match recorded.and_then(|()| series.check(&world, &mut rng, clocks)) {
         Ok((chain, content)) => Some(BackedUp { disk, content, source: Source::Point(chain) }),
         Err(why) => wrong(&world, why),
     }

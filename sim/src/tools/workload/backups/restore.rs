@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::{
     content::{Content, name},
-    copy::{BACKUP_FOLDERS, BACKUP_PACE, BACKUP_PREFIX, BackedUp, Source},
+    copy::{BACKUP_DIRS, BACKUP_PACE, BACKUP_PREFIX, BackedUp, Source},
     points::open_point,
     ttls::SKEW_MAX,
     undo,
@@ -33,12 +33,12 @@ use crate::{
 };
 
 /// The timeout for the new cluster to start, and to accept a key.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-const TRIES: Tries = Tries { in_flight: 8, give_up: PATIENCE };
+const TRIES: Tries = Tries { in_flight: 8, give_up: TIMEOUT };
 
 /// The interval for polling whether a node is ready, or serves an unauthenticated client.
-const GLANCE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An upper bound on the age of the cluster time that a restore reads.
 const TIME_AGE_MAX: Duration = Duration::from_millis(500);
@@ -67,7 +67,7 @@ pub(super) async fn demand_equal_restore(first: &World, mut backed_up: BackedUp)
         key_shape: if first.knobs().key_shape == KeyShape::Short { KeyShape::Alike } else { KeyShape::Short },
         has_users: true,
         short_queues: false,
-        request_deadline: PATIENCE / 6,
+        request_deadline: TIMEOUT / 6,
         links: Knobs::usual().links,
         ..second::knobs(first.knobs(), nodes)
     };
@@ -95,8 +95,8 @@ pub(super) async fn demand_equal_restore(first: &World, mut backed_up: BackedUp)
         }
         // The backup brings its own settings.
         world.intend(|intents| intents.voters = 0);
-        let judging = judge(world.clone(), backed_up, rng.chance(0.3), unused_from);
-        if let Err(why) = client_machine(0).spawn(judging).await.expect("clients do not die") {
+        let checking = check(world.clone(), backed_up, rng.chance(0.3), unused_from);
+        if let Err(why) = client_machine(0).spawn(checking).await.expect("clients do not die") {
             return second::fail(&world, Invariant::Backup, why);
         }
         world.record().count("backups restored", 1);
@@ -114,26 +114,26 @@ pub(super) async fn demand_equal_restore(first: &World, mut backed_up: BackedUp)
 }
 
 /// Restores the backup into the new cluster, and checks the result. Must run on the first client's machine.
-async fn judge(world: World, backed_up: BackedUp, has_owner: bool, unused_from: u64) -> Result<(), String> {
+async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: u64) -> Result<(), String> {
     let BackedUp { disk, content: mut saved, source } = backed_up;
     let (env, nodes) = (&world.env_with(FIRST_CLIENT, disk), world.knobs().nodes);
     let (first, last) = (world.http_address(0), world.http_address(nodes - 1));
-    let deadline = env.now() + PATIENCE;
+    let deadline = env.now() + TIMEOUT;
     // With `peers`, a node serves reads before it accepts writes, so wait for `/ready` too.
     for (node, path) in [(&first, "/ready"), (&first, "/get?key=a"), (&last, "/ready"), (&last, "/get?key=a")] {
-        while ask(env, node, "GET", path, "").await.is_err() && env.now() < deadline {
-            env.sleep(GLANCE).await;
+        while request(env, node, "GET", path, "").await.is_err() && env.now() < deadline {
+            env.sleep(POLL_INTERVAL).await;
         }
     }
     let owner = [format!("{OWNER}@{first}")];
     if has_owner {
-        ask(env, &first, "POST", "/users", &put_administrator(OWNER)).await?;
+        request(env, &first, "POST", "/users", &put_administrator(OWNER)).await?;
     }
 
     // Wait until the first node knows all stores. Otherwise its own clock would count as the majority's.
     let has_all_stores = |stores: Value| stores["stores"].as_array().is_some_and(|stores| stores.len() == nodes);
-    while !ask(env, &owner[0], "GET", "/stores", "").await.is_ok_and(has_all_stores) && env.now() < deadline {
-        env.sleep(GLANCE).await;
+    while !request(env, &owner[0], "GET", "/stores", "").await.is_ok_and(has_all_stores) && env.now() < deadline {
+        env.sleep(POLL_INTERVAL).await;
     }
 
     let began = env.now();
@@ -143,7 +143,7 @@ async fn judge(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     let saved = &saved;
     env.sleep(SKEW_MAX + TIME_AGE_MAX).await;
     let backup = match &source {
-        Source::Increments(increments) => Backup::open(&env.shared_disk(), Path::new(BACKUP_FOLDERS[*increments]))?,
+        Source::Increments(increments) => Backup::open(&env.shared_disk(), Path::new(BACKUP_DIRS[*increments]))?,
         Source::Point(chain) => open_point(env, chain)?,
     };
     backup.verify()?;
@@ -155,7 +155,7 @@ async fn judge(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     }
     let options = RestoreOptions { overwrite: false, tries: TRIES, token: "the-token-of-the-restore".into() };
     let restoring = pin!(restore(env, &owner, &backup, options, || {}));
-    let restored = match select(restoring, pin!(stranger_reads(env, &last, saved))).await {
+    let restored = match select(restoring, pin!(reads_without_token(env, &last, saved))).await {
         Either::Left((restored, _)) => restored.map_err(|why| format!("the restore fails: {why}"))?,
         Either::Right(_) => return Err("a stranger reads keys of a protected cluster during the restore".into()),
     };
@@ -167,22 +167,23 @@ async fn judge(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     let reader = if saved.users().is_empty() { owner[0].clone() } else { with_token(&last) };
     let rows =
         undo::read_rows(env, &reader).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
-    let mut found = Content { rows, metadata: ask(env, &reader, "GET", "/export/metadata", "").await?, stamp: None };
+    let mut found =
+        Content { rows, metadata: request(env, &reader, "GET", "/export/metadata", "").await?, stamp: None };
     let users = found.metadata["users"].as_array_mut().ok_or("the restored cluster shows no users")?;
     if users.extract_if(.., |user| user["name"] == OWNER).count() != usize::from(has_owner) {
         return Err("the restore has removed a user of the new cluster".into());
     }
-    saved.judge_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
+    saved.check_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
     demand_new_versions(env, &reader, saved, unused_from).await?;
     undo::demand_undo(env, &reader, &backup, saved, began).await?;
     let reader = restore_in_use(env, &reader, &backup, saved).await?;
     if let Source::Increments(increments) = source {
         demand_refusal(env, &reader, &backup).await?;
-        if increments > 0 && Backup::open(&env.shared_disk(), Path::new(BACKUP_FOLDERS[increments])).is_ok() {
+        if increments > 0 && Backup::open(&env.shared_disk(), Path::new(BACKUP_DIRS[increments])).is_ok() {
             return Err("an increment is opened although its full backup has changed".into());
         }
     }
-    ask(env, &reader, "POST", "/users", &login::put_user()).await.map(drop)
+    request(env, &reader, "POST", "/users", &login::put_user()).await.map(drop)
 }
 
 /// Checks that no restored key has a version that the first cluster has handed out, or still could.
@@ -201,24 +202,24 @@ async fn demand_new_versions(env: &Platform, node: &str, saved: &Content, unused
 }
 
 /// Resolves if a client without a token gets a key although the backup has users.
-async fn stranger_reads(env: &Platform, node: &str, saved: &Content) {
+async fn reads_without_token(env: &Platform, node: &str, saved: &Content) {
     let has_row = |scan: Value| !scan["rows"][0].is_null();
-    while saved.users().is_empty() || !ask(env, node, "GET", "/scan?limit=1", "").await.is_ok_and(has_row) {
-        env.sleep(GLANCE / 5).await;
+    while saved.users().is_empty() || !request(env, node, "GET", "/scan?limit=1", "").await.is_ok_and(has_row) {
+        env.sleep(POLL_INTERVAL / 5).await;
     }
 }
 
 /// Checks that a non-empty cluster accepts a restore only with `overwrite`, and that users removed since the backup do
 /// not come back. Returns the node's address with the token of the remaining administrator.
 async fn restore_in_use(env: &Platform, node: &str, backup: &Backup, saved: &Content) -> Result<String, String> {
-    ask(env, node, "POST", "/users", &put_administrator(KEEPER)).await?;
+    request(env, node, "POST", "/users", &put_administrator(KEEPER)).await?;
     let nodes = [format!("{KEEPER}@{}", node.rsplit('@').next().unwrap_or_default())];
     let [node] = &nodes;
     for user in saved.users() {
-        ask(env, node, "POST", "/users", &json!({ "command": "remove", "name": user["name"] }).to_string()).await?;
+        request(env, node, "POST", "/users", &json!({ "command": "remove", "name": user["name"] }).to_string()).await?;
     }
-    ask(env, node, "POST", "/set", r#"{"key":"in use","value":""}"#).await?;
-    let users = ask(env, node, "GET", "/users", "").await?;
+    request(env, node, "POST", "/set", r#"{"key":"in use","value":""}"#).await?;
+    let users = request(env, node, "GET", "/users", "").await?;
     for overwrite in [false, true] {
         let options = RestoreOptions { overwrite, tries: TRIES, token: "another-token".into() };
         let refusal = restore(env, &nodes, backup, options, || {}).await.err();
@@ -226,7 +227,7 @@ async fn restore_in_use(env: &Platform, node: &str, backup: &Backup, saved: &Con
             return Err(format!("a restore into a cluster in use, with overwrite = {overwrite}, gives {refusal:?}"));
         }
     }
-    if ask(env, node, "GET", "/users", "").await?["users"] != users["users"] {
+    if request(env, node, "GET", "/users", "").await?["users"] != users["users"] {
         return Err("a restore into a cluster in use changes its users".into());
     }
     Ok(node.clone())
@@ -247,7 +248,7 @@ async fn demand_refusal(env: &Platform, node: &str, last: &Backup) -> Result<(),
     if !increment.is_err_and(|why| why.contains("another cluster")) {
         return Err("an increment is made since the backup of another cluster".into());
     }
-    let folder = Path::new(BACKUP_FOLDERS[0]);
+    let folder = Path::new(BACKUP_DIRS[0]);
     let files = Backup::open(&env.shared_disk(), folder)?.shards();
     env.disk().remove(&folder.join(format!("{files:06}.rows"))).map_err(|error| error.to_string())?;
     match back_up(env, &nodes, folder, BACKUP_PACE, Moments::PerShard, |_| {}).await {
@@ -259,7 +260,7 @@ async fn demand_refusal(env: &Platform, node: &str, last: &Backup) -> Result<(),
 }
 
 /// Sends a request and returns the JSON body of the response. Fails unless the status is 200.
-async fn ask(env: &Platform, node: &str, method: &str, path: &str, body: &str) -> Result<Value, String> {
+async fn request(env: &Platform, node: &str, method: &str, path: &str, body: &str) -> Result<Value, String> {
     let program = Program::with_env(env.clone(), [node]);
     let answer = program.request(method, path, None, body.as_bytes()).await.map_err(|error| error.to_string())?;
     let json = serde_json::from_slice(&answer.body).ok().filter(|_| answer.status == 200);

@@ -46,7 +46,7 @@ impl Clocks {
 }
 
 /// Checks the TTLs of a backup or a point. `windows` has one entry for a backup, and one for each point in a chain.
-pub fn judge(world: &World, clocks: Clocks, content: &Content, windows: &[Window]) -> Result<(), String> {
+pub fn check(world: &World, clocks: Clocks, content: &Content, windows: &[Window]) -> Result<(), String> {
     let during = windows.last().expect("a chain has a point");
     let has_ttls = content.rows.values().any(|(_, ttl)| ttl.is_some());
     if has_ttls && content.stamp.is_none() && world.knobs().all_know(ClusterVersion::RELEASE_0_2_0) {

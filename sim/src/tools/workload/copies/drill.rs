@@ -20,13 +20,13 @@ pub(super) const FIRST_COPY: usize = 20;
 /// A node persists its peers' addresses within this time.
 const ADDRESSES_SAVED: Duration = Duration::from_secs(5);
 
-const GLANCE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the drill, which lasts until the original cluster is healed.
 pub(super) async fn run(world: &World, plan: &Plan, phases: &Phases) {
     world.sleep_until(seeded_rng(world.knobs().seed, "drill").duration(Duration::ZERO, plan.heal_at / 4)).await;
     while probe::is_replicated(world).await.is_err() {
-        world.sleep(GLANCE).await;
+        world.sleep(POLL_INTERVAL).await;
     }
     world.sleep(ADDRESSES_SAVED).await;
     if plan.faults.iter().any(|timed| timed.fault.takes_a_voter() && timed.at <= world.now()) {

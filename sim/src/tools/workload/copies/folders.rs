@@ -20,7 +20,7 @@ use crate::{
 pub const MEMORY_SAVED: Duration = Duration::from_secs(7);
 
 /// Bootstraps a cluster from empty data directories, makes a few splits, and writes some marks.
-pub async fn found(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
+pub async fn bootstrap(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     second::start(world, &all(world));
     if world.knobs().has_users {
         users::add(world.clone()).await;

@@ -50,14 +50,14 @@ fn client(world: &World) -> Client<World> {
 impl Marks {
     /// Sends a request, and returns whether it succeeded. The request runs in its own task, so that the history records
     /// its outcome even if the caller is cancelled.
-    async fn ask(&self, world: &World, node: usize, operation: Operation) -> bool {
+    async fn request(&self, world: &World, node: usize, operation: Operation) -> bool {
         let (own, process) = (world.clone(), FIRST_PROCESS + self.requests.replace(self.requests.get() + 1));
-        let asking = world.watcher().spawn(async move {
+        let sending = world.watcher().spawn(async move {
             let mut client = client(&own);
             client.process = process;
             client.operate(node, &operation).await
         });
-        matches!(asking.await, Ok(Ok(_)))
+        matches!(sending.await, Ok(Ok(_)))
     }
 
     /// Sends one write to one of `nodes`.
@@ -65,7 +65,7 @@ impl Marks {
         let key = format!("{}-{}", draw_boundary(rng), self.requests.get());
         let node = if nodes.is_empty() { return Err("no node runs".into()) } else { pick(rng, nodes) };
         self.written.borrow_mut().push(Mark { key: key.clone(), acknowledged: None });
-        if !self.ask(world, node, Operation::set(key.clone(), "v".into())).await {
+        if !self.request(world, node, Operation::set(key.clone(), "v".into())).await {
             return Err(format!("node{node} does not write {key}"));
         }
         let mut written = self.written.borrow_mut();
@@ -113,7 +113,7 @@ impl Marks {
                 .nth_back(back)
                 .map(|mark| mark.key.clone());
             if let Some(key) = key {
-                self.ask(world, node, Operation::get(key)).await;
+                self.request(world, node, Operation::get(key)).await;
             }
         }
     }

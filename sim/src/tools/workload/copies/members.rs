@@ -33,7 +33,7 @@ pub async fn late_mount(world: &World, marks: &Marks, rng: &mut Rng) -> Option<(
     // Prophet removes the old store once the new one has taken all its replicas.
     world.give_folder(node, &own, true);
     world.restart(node);
-    second::harm(world, 2, rng.fork()).await;
+    second::inject_faults(world, 2, rng.fork()).await;
     marks.during(world, &all(world), rng.fork(), world.sleep(MEMORY_SAVED)).await;
     if world.state(node) == State::Up {
         world.expect_refusal(node, false);
@@ -52,7 +52,7 @@ pub async fn dropped(world: &World, rng: &mut Rng) -> Option<()> {
     lost.iter().for_each(|node| world.keep_away(*node));
     world.intend(|intents| intents.members = survivors.iter().copied().collect());
     folders::recover(world, lost, stores).await?;
-    second::harm(world, 2, rng.fork()).await;
+    second::inject_faults(world, 2, rng.fork()).await;
     eventually(world, async || has_running_members(world).await).await?;
     folders::start_empty(world, lost).await;
     Some(())

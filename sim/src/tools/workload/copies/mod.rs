@@ -115,7 +115,7 @@ impl PutBack {
 
     async fn happen(self, mut world: World, rng: &mut Rng) -> Option<()> {
         let marks = &Marks::default();
-        folders::found(&world, marks, rng).await?;
+        folders::bootstrap(&world, marks, rng).await?;
         match self {
             PutBack::Nothing => {}
             PutBack::DrilledCopy => old_copies::drilled(&world, marks, rng).await?,

@@ -79,7 +79,7 @@ async fn replace_from_drill(
     let clients = rng.fork();
     let beside_copy = async {
         // A healthy node that restarts alongside the copy can reject it only from what it has persisted.
-        second::harm(world, 3, rng.fork()).await;
+        second::inject_faults(world, 3, rng.fork()).await;
         second::kill(&copy, &[node], KillKind::Power).await;
         copy.restart(node);
         world.sleep(MEMORY_SAVED).await;

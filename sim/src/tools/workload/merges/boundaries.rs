@@ -39,8 +39,9 @@ pub(super) async fn demand_settled_boundaries(world: &World) {
             since = world.now();
         }
         let is_still = world.now() >= since + round;
-        let judged = if is_still { judge(world, merge_after.is_some()).await } else { Err("they still change".into()) };
-        judged.map_err(|why| format!("the shards are not at rest: {why}"))
+        let checked =
+            if is_still { check(world, merge_after.is_some()).await } else { Err("they still change".into()) };
+        checked.map_err(|why| format!("the shards are not at rest: {why}"))
     });
     world.record().count("runs whose borders came to rest", at_rest.await.into());
 }
@@ -60,7 +61,7 @@ fn may_keyspaces_stay_busy(world: &World) -> bool {
     world.model().intents.settings.values("split-load", world.now()).any(is_tiny)
 }
 
-async fn judge(world: &World, merges: bool) -> Result<(), String> {
+async fn check(world: &World, merges: bool) -> Result<(), String> {
     let observer = &world.record().observer;
     if let Some(shard) = observer.model().shards.merging().first().filter(|_| !world.has_stuck_merge()) {
         return Err(format!("this one is frozen, or left over from a merge: {}", show::shard(shard)));

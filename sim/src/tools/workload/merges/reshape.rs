@@ -30,7 +30,7 @@ const NEW_SHARDS_MAX: u64 = 3;
 /// A substring of every primary lock's key.
 const PRIMARY_LOCK: &str = "!txn.";
 
-const POLL_PERIOD: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Keeps changing shards until `heal_at`.
 pub(super) async fn reshape(world: &World, heal_at: Duration) {
@@ -81,7 +81,7 @@ async fn move_leader_to_new_replica(world: &World, number: u64, shard: &Shard) -
             return Some(false);
         }
         while !shard_of(world, &shard.range.start)?.voters().any(|peer| peer.store.0 == store) {
-            world.sleep(POLL_PERIOD).await;
+            world.sleep(POLL_INTERVAL).await;
         }
         return Some(command(world, number, "transfer-leader", shard, store).await);
     }

@@ -63,14 +63,14 @@ impl Workload for Restarts {
             rehearse(&world, node);
         }
         phases.wait_for(Phase::Read).await;
-        for node in world.nodes_up().into_iter().filter(|node| is_sound(&world, *node)) {
+        for node in world.nodes_up().into_iter().filter(|node| is_healthy(&world, *node)) {
             eventually(&world, async || demand_no_leftovers(&world, node)).await;
         }
     }
 }
 
 /// Returns whether no fault has altered the files of `node`.
-fn is_sound(world: &World, node: usize) -> bool {
+fn is_healthy(world: &World, node: usize) -> bool {
     let is_damaged = world.model().intents.damage.has_rot || !world.model().intents.damage.replicas.is_empty();
     !is_damaged && node < world.knobs().nodes && !world.may_have_forgotten(node)
 }
@@ -86,7 +86,7 @@ fn demand_no_leftovers(world: &World, node: usize) -> Result<(), String> {
 }
 
 fn rehearse(world: &World, node: usize) {
-    if !is_sound(world, node) {
+    if !is_healthy(world, node) {
         return;
     }
     let copy = world.disk(node).synced_part("store.");
@@ -94,7 +94,7 @@ fn rehearse(world: &World, node: usize) {
         return;
     }
     world.record().count("restarts rehearsed", 1);
-    let found = inspect(&copy, |engine| judge(node, engine));
+    let found = inspect(&copy, |engine| check(node, engine));
     for (invariant, why) in found.unwrap_or_else(|error| vec![(Invariant::Durable, error.to_string())]) {
         world.record().violation(invariant, world.now(), format!("if node{node} lost power now: {why}"));
     }
@@ -111,7 +111,7 @@ fn inspect<T>(copy: &SimDisk, check: impl FnOnce(&Engine) -> Result<T, EngineErr
     })
 }
 
-fn judge(node: usize, engine: &Engine) -> Result<Vec<(Invariant, String)>, EngineError> {
+fn check(node: usize, engine: &Engine) -> Result<Vec<(Invariant, String)>, EngineError> {
     let mut found = sums::inspect_store(node, &engine.view())?;
     let config = Config::default();
     let config = StoreConfig::new(&config, config.cluster.clone());

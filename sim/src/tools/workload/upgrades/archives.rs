@@ -125,9 +125,9 @@ impl Archive {
     }
 
     /// Checks that `found` has every key with a value that the old cluster may have acknowledged, and no other key.
-    pub fn judge(&self, found: &Rows) -> Result<(), String> {
+    pub fn check(&self, found: &Rows) -> Result<(), String> {
         match self.content {
-            Content::Values(json) => judge_values(json, found),
+            Content::Values(json) => check_values(json, found),
             Content::Digest(rows, expected) => {
                 let found = without_transfers(found, if self.has_transfers() { TRANSFERS } else { 0 })?;
                 if found.len() == rows && digest(&found) == expected {
@@ -155,7 +155,7 @@ fn without_transfers(found: &Rows, pairs: usize) -> Result<Rows, String> {
     Ok(rows)
 }
 
-fn judge_values(json: &str, found: &Rows) -> Result<(), String> {
+fn check_values(json: &str, found: &Rows) -> Result<(), String> {
     let allowed: BTreeMap<String, Vec<Option<String>>> = serde_json::from_str(json).expect("the list is sound");
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     for key in allowed.keys().cloned().chain(found.keys().map(text)) {

@@ -26,8 +26,8 @@ const OPERATIONS_MAX: u64 = 200;
 /// A node that has not reached that operation loses power after this time.
 const UPTIME_MAX: Duration = Duration::from_secs(3);
 /// The timeout for the cluster to serve every key after the last power cut, and to propagate a change of its users.
-const PATIENCE: Duration = Duration::from_secs(30);
-const GLANCE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The thresholds that affect the result of a shard's command. Some replicas in an archive have applied an entry with
 /// the release's values, so the others must apply it with the same values.
@@ -91,13 +91,13 @@ async fn start_despite_cuts(world: &World, archive: &Archive, node: usize, mut r
         config.prophet = old.prophet;
     });
     loop {
-        world.sleep(GLANCE * rng.below(20) as u32).await;
+        world.sleep(POLL_INTERVAL * rng.below(20) as u32).await;
         second::start(world, &[node]);
         if rng.chance(0.4) {
             return;
         }
         disk.arm_crash(1 + rng.below(OPERATIONS_MAX));
-        wait_until(world, world.now() + UPTIME_MAX, GLANCE, || world.state(node) != State::Up).await;
+        wait_until(world, world.now() + UPTIME_MAX, POLL_INTERVAL, || world.state(node) != State::Up).await;
         world.kill(node, KillKind::Power).await;
         world.lose_power(node);
         world.record().count("power cuts around a migration", 1);
@@ -112,21 +112,22 @@ fn address(archive: &Archive, node: usize, user: &str) -> String {
 
 /// Checks that all `nodes` serve the same rows, and that those are the archive's rows.
 async fn demand_rows(world: &World, archive: &'static Archive, nodes: &[usize]) -> Option<()> {
-    let judged = world.watcher().spawn(judge_rows(world.clone(), archive, nodes.to_vec()));
-    judged.await.expect("clients do not die").map_or_else(|why| second::fail(world, Invariant::Durable, why), Some)
+    let checked = world.watcher().spawn(check_rows(world.clone(), archive, nodes.to_vec()));
+    checked.await.expect("clients do not die").map_or_else(|why| second::fail(world, Invariant::Durable, why), Some)
 }
 
-async fn judge_rows(world: World, archive: &Archive, nodes: Vec<usize>) -> Result<(), String> {
-    let (env, deadline) = (world.watcher_env(), world.now() + PATIENCE);
+async fn check_rows(world: World, archive: &Archive, nodes: Vec<usize>) -> Result<(), String> {
+    let (env, deadline) = (world.watcher_env(), world.now() + TIMEOUT);
     let mut first = None;
     for &node in &nodes {
         let program = Program::with_env(env.clone(), [address(archive, node, "root")]);
         let scan = || program.rows(Keys::prefix("")).try_collect::<Rows>();
-        let mut found =
-            retry(&world, deadline, GLANCE, scan).await.map_err(|why| format!("node{node} serves no scan: {why}"))?;
+        let mut found = retry(&world, deadline, POLL_INTERVAL, scan)
+            .await
+            .map_err(|why| format!("node{node} serves no scan: {why}"))?;
         // The key `ttl/short` has a TTL of one second, which may end before or after this read.
         found.remove(&b"ttl/short"[..]);
-        archive.judge(&found).map_err(|why| format!("on node{node}, {why}"))?;
+        archive.check(&found).map_err(|why| format!("on node{node}, {why}"))?;
         if *first.get_or_insert_with(|| found.clone()) != found {
             return Err(format!("node{node} has other values than node{}", nodes[0]));
         }
@@ -142,11 +143,11 @@ async fn remove_user(world: &World, archive: &Archive, nodes: &[usize], user: &s
         return second::fail(world, Invariant::Durable, format!("the migration has lost the user {user}"));
     }
     let removal = Call::post("/users", json!({ "command": "remove", "name": user }));
-    let deadline = world.now() + PATIENCE;
+    let deadline = world.now() + TIMEOUT;
     // A retry is rejected if the first attempt took effect, so check only the effect.
-    while removal.at(world, address(archive, nodes[0], "root"), PATIENCE).await.is_undecided() && world.now() < deadline
+    while removal.at(world, address(archive, nodes[0], "root"), TIMEOUT).await.is_undecided() && world.now() < deadline
     {
-        world.sleep(GLANCE).await;
+        world.sleep(POLL_INTERVAL).await;
     }
     demand_no_access(world, archive, nodes, user).await?;
     world.record().count("users removed after a migration", 1);
@@ -154,11 +155,11 @@ async fn remove_user(world: &World, archive: &Archive, nodes: &[usize], user: &s
 }
 
 async fn demand_no_access(world: &World, archive: &Archive, nodes: &[usize], user: &str) -> Option<()> {
-    let deadline = world.now() + PATIENCE;
+    let deadline = world.now() + TIMEOUT;
     for &node in nodes {
         let is_refused = || async { (status_of_read(world, archive, node, user).await == Some(401)).ok_or(()) };
         // Poll slowly, because many wrong tokens in a row would be throttled.
-        if retry(world, deadline, GLANCE * 5, is_refused).await.is_err() {
+        if retry(world, deadline, POLL_INTERVAL * 5, is_refused).await.is_err() {
             return second::fail(world, Invariant::Access, format!("node{node} admits the removed user {user}"));
         }
     }
@@ -166,5 +167,5 @@ async fn demand_no_access(world: &World, archive: &Archive, nodes: &[usize], use
 }
 
 async fn status_of_read(world: &World, archive: &Archive, node: usize, user: &str) -> Option<u16> {
-    Call::get("/get?key=k").at(world, address(archive, node, user), PATIENCE).await.status()
+    Call::get("/get?key=k").at(world, address(archive, node, user), TIMEOUT).await.status()
 }

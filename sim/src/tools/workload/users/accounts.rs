@@ -33,7 +33,7 @@ pub struct Login {
 
 /// The permission that a request needs.
 #[derive(Clone, Debug)]
-pub enum Need {
+pub enum Permission {
     Role(Role),
     Read(Vec<&'static str>),
     Write(Vec<&'static str>),
@@ -48,7 +48,7 @@ pub enum Need {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// 401, `NOAUTH` or `WRONGPASS`.
-    Stranger,
+    Unauthenticated,
     /// 403 or `NOPERM`.
     Denied,
     Allowed,
@@ -92,17 +92,17 @@ impl Login {
     }
 
     /// Returns the expected decision of a node that knows the user as `account`.
-    pub fn verdict(&self, account: Option<&Account>, need: &Need) -> Verdict {
-        let Some(account) = self.opens(account) else { return Verdict::Stranger };
+    pub fn verdict(&self, account: Option<&Account>, need: &Permission) -> Verdict {
+        let Some(account) = self.opens(account) else { return Verdict::Unauthenticated };
         let is_allowed = match need {
-            Need::Role(Role::Client) => true,
-            Need::Role(Role::Viewer) => account.role != Role::Client || account.backs_up,
-            Need::Backups => account.role == Role::Admin || account.backs_up,
-            Need::Role(Role::Admin) => account.role == Role::Admin,
-            Need::WriteSome => account.role == Role::Admin || !account.write.is_empty(),
-            Need::Read(keys) => keys.iter().all(|key| account.may_read(key)),
-            Need::Write(keys) => keys.iter().all(|key| account.may_write(key)),
-            Need::Copy(from, to) => account.may_read(from) && account.may_write(to),
+            Permission::Role(Role::Client) => true,
+            Permission::Role(Role::Viewer) => account.role != Role::Client || account.backs_up,
+            Permission::Backups => account.role == Role::Admin || account.backs_up,
+            Permission::Role(Role::Admin) => account.role == Role::Admin,
+            Permission::WriteSome => account.role == Role::Admin || !account.write.is_empty(),
+            Permission::Read(keys) => keys.iter().all(|key| account.may_read(key)),
+            Permission::Write(keys) => keys.iter().all(|key| account.may_write(key)),
+            Permission::Copy(from, to) => account.may_read(from) && account.may_write(to),
         };
         if is_allowed { Verdict::Allowed } else { Verdict::Denied }
     }
@@ -159,13 +159,13 @@ mod tests {
             let number = accounts.users[0].begin(account, at(second));
             accounts.users[0].end(number, Fate::Done(at(second)));
         }
-        let (login, need) = (Login { user: 0, token: "t".into(), name: None }, Need::Read(vec!["a/1"]));
+        let (login, need) = (Login { user: 0, token: "t".into(), name: None }, Permission::Read(vec!["a/1"]));
         let mut fits = |node, spread_by, verdict| {
             let least = accounts.least(node, 0, at(spread_by));
             accounts.observe(node, 0, least, |account| login.verdict(account, &need) == verdict).is_ok()
         };
         assert!(!fits(0, 0, Verdict::Denied));
-        assert!(fits(0, 0, Verdict::Allowed) && fits(0, 0, Verdict::Stranger) && !fits(0, 0, Verdict::Allowed));
+        assert!(fits(0, 0, Verdict::Allowed) && fits(0, 0, Verdict::Unauthenticated) && !fits(0, 0, Verdict::Allowed));
         assert!(fits(1, 1, Verdict::Allowed) && !fits(1, 2, Verdict::Allowed));
     }
 }

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// A period that never ends in a run, although the wall clocks of simulated nodes lie up to 34 years apart.
-const FOR_GOOD: &str = "20000d";
+const FOREVER: &str = "20000d";
 /// The limit documented in docs/security.md.
 const OLD_TOKENS_MAX: usize = 8;
 /// In the audit, the old token stays valid for this time, and must have expired after twice as long.
@@ -68,7 +68,7 @@ pub(super) fn draw(name: &str, before: &Account, new_token: String, rng: &mut Rn
             if !keeps_old {
                 after.old_tokens.clear();
             }
-            rotate(name, &after.token, if keeps_old { FOR_GOOD } else { "0s" })
+            rotate(name, &after.token, if keeps_old { FOREVER } else { "0s" })
         }
     };
     (call, after)

@@ -5,7 +5,7 @@ use matrixkv::types::{KeyRange, Order, Role};
 use serde_json::json;
 
 use super::{
-    accounts::{Login, Need, Verdict},
+    accounts::{Login, Permission, Verdict},
     tenant::{Attempt, Found, KEYS, Tenant},
 };
 use crate::{
@@ -20,40 +20,41 @@ use crate::{
 };
 
 /// Endpoints with the permission that each needs. Each `POST` is sent without a body, so it changes nothing even for
-/// an administrator. The key of `/set` and `/import` is in the body, which is read only for a user who may write some key.
-const ROUTES: [(&str, &str, Need); 32] = [
-    ("GET", "/status", Need::Role(Role::Viewer)),
-    ("GET", "/shards?local=true", Need::Role(Role::Viewer)),
-    ("GET", "/stores", Need::Role(Role::Viewer)),
-    ("GET", "/prophet", Need::Role(Role::Viewer)),
-    ("GET", "/operators", Need::Role(Role::Viewer)),
-    ("GET", "/explain", Need::Role(Role::Viewer)),
-    ("GET", "/config", Need::Role(Role::Viewer)),
-    ("GET", "/metrics", Need::Role(Role::Viewer)),
-    ("GET", "/ui/", Need::Role(Role::Viewer)),
-    ("GET", "/keyspaces", Need::Role(Role::Viewer)),
-    ("GET", "/users", Need::Role(Role::Admin)),
-    ("GET", "/top", Need::Role(Role::Admin)),
-    ("GET", "/export?bytes=1&from=tenant/a", Need::Backups),
-    ("GET", "/export?bytes=1&from=tenant/b", Need::Backups),
-    ("GET", "/export/metadata", Need::Backups),
-    ("POST", "/export?bytes=0", Need::Backups),
-    ("POST", "/export/revisions", Need::Backups),
-    ("POST", "/export/changes", Need::Backups),
-    ("POST", "/export/rows", Need::Backups),
-    ("POST", "/backups", Need::Backups),
-    ("GET", "/time", Need::Role(Role::Client)),
-    ("POST", "/import", Need::WriteSome),
-    ("POST", "/users", Need::Role(Role::Admin)),
-    ("POST", "/config", Need::Role(Role::Admin)),
-    ("POST", "/operators", Need::Role(Role::Admin)),
-    ("POST", "/prophet", Need::Role(Role::Admin)),
-    ("POST", "/split", Need::Role(Role::Admin)),
-    ("POST", "/presplit", Need::Role(Role::Admin)),
-    ("POST", "/batch", Need::Role(Role::Client)),
-    ("POST", "/merge", Need::Role(Role::Admin)),
-    ("POST", "/set", Need::WriteSome),
-    ("GET", "/scan?limit=0", Need::Role(Role::Client)),
+/// an administrator. The key of `/set` and `/import` is in the body, which is read only for a user who may write
+/// some key.
+const ROUTES: [(&str, &str, Permission); 32] = [
+    ("GET", "/status", Permission::Role(Role::Viewer)),
+    ("GET", "/shards?local=true", Permission::Role(Role::Viewer)),
+    ("GET", "/stores", Permission::Role(Role::Viewer)),
+    ("GET", "/prophet", Permission::Role(Role::Viewer)),
+    ("GET", "/operators", Permission::Role(Role::Viewer)),
+    ("GET", "/explain", Permission::Role(Role::Viewer)),
+    ("GET", "/config", Permission::Role(Role::Viewer)),
+    ("GET", "/metrics", Permission::Role(Role::Viewer)),
+    ("GET", "/ui/", Permission::Role(Role::Viewer)),
+    ("GET", "/keyspaces", Permission::Role(Role::Viewer)),
+    ("GET", "/users", Permission::Role(Role::Admin)),
+    ("GET", "/top", Permission::Role(Role::Admin)),
+    ("GET", "/export?bytes=1&from=tenant/a", Permission::Backups),
+    ("GET", "/export?bytes=1&from=tenant/b", Permission::Backups),
+    ("GET", "/export/metadata", Permission::Backups),
+    ("POST", "/export?bytes=0", Permission::Backups),
+    ("POST", "/export/revisions", Permission::Backups),
+    ("POST", "/export/changes", Permission::Backups),
+    ("POST", "/export/rows", Permission::Backups),
+    ("POST", "/backups", Permission::Backups),
+    ("GET", "/time", Permission::Role(Role::Client)),
+    ("POST", "/import", Permission::WriteSome),
+    ("POST", "/users", Permission::Role(Role::Admin)),
+    ("POST", "/config", Permission::Role(Role::Admin)),
+    ("POST", "/operators", Permission::Role(Role::Admin)),
+    ("POST", "/prophet", Permission::Role(Role::Admin)),
+    ("POST", "/split", Permission::Role(Role::Admin)),
+    ("POST", "/presplit", Permission::Role(Role::Admin)),
+    ("POST", "/batch", Permission::Role(Role::Client)),
+    ("POST", "/merge", Permission::Role(Role::Admin)),
+    ("POST", "/set", Permission::WriteSome),
+    ("GET", "/scan?limit=0", Permission::Role(Role::Client)),
 ];
 
 fn authorization(Login { token, name, .. }: &Login) -> String {
@@ -75,14 +76,14 @@ impl Tenant {
             0..3 => return self.read(&attempt, key).await,
             3..12 => return self.write(&attempt, key, other).await,
             12..15 => return self.scan(&attempt).await,
-            15 | 16 => (Request::post("/delete-range", json!({ "prefix": from })), Need::Write(vec![key])),
-            17 => (txn(json!({ "then": [{ "op": "get", "key": from }] })), Need::Read(vec![key])),
+            15 | 16 => (Request::post("/delete-range", json!({ "prefix": from })), Permission::Write(vec![key])),
+            17 => (txn(json!({ "then": [{ "op": "get", "key": from }] })), Permission::Read(vec![key])),
             18 => {
                 let (condition, deletion) =
                     (json!({ "key": from, "exists": true }), json!({ "op": "delete", "key": to }));
-                (txn(json!({ "if": [condition], "then": [deletion] })), Need::Copy(key, other))
+                (txn(json!({ "if": [condition], "then": [deletion] })), Permission::Copy(key, other))
             }
-            19 => (txn(json!({ "then": [{ "op": "copy", "from": from, "key": to }] })), Need::Copy(key, other)),
+            19 => (txn(json!({ "then": [{ "op": "copy", "from": from, "key": to }] })), Permission::Copy(key, other)),
             _ => {
                 let (method, path, need) = ROUTES[self.rng.below(ROUTES.len() as u64) as usize].clone();
                 (Request::new(method, path, ""), need)
@@ -94,10 +95,10 @@ impl Tenant {
     async fn read(&mut self, attempt: &Attempt, key: &'static str) {
         let is_raw = self.rng.chance(0.5);
         let request = Request::get(format!("{}{}", if is_raw { "/kv/" } else { "/get?key=" }, encoded(key)));
-        let Ok(response) = self.send(attempt, request, &Need::Read(vec![key])).await else { return };
+        let Ok(response) = self.send(attempt, request, &Permission::Read(vec![key])).await else { return };
         match response.status {
-            200 if is_raw => self.judge_value(attempt.began, key, Some(&response.text())),
-            200 | 404 => self.judge_value(attempt.began, key, found_value(&response).ok().flatten().as_deref()),
+            200 if is_raw => self.check_value(attempt.began, key, Some(&response.text())),
+            200 | 404 => self.check_value(attempt.began, key, found_value(&response).ok().flatten().as_deref()),
             _ => {}
         }
     }
@@ -116,7 +117,7 @@ impl Tenant {
             8..10 => Request::post("/set", json!({ "key": key, "value": value })),
             _ => Request::post("/txn", json!({ "then": set(key), "else": set(other) })),
         };
-        let need = Need::Write(if kind >= 10 { vec![key, other] } else { vec![key] });
+        let need = Permission::Write(if kind >= 10 { vec![key, other] } else { vec![key] });
         let outcome = self.send(attempt, request, &need).await.and_then(Response::success);
         self.end_write(attempt, key, (kind >= 2).then_some(&value[..]), effect(&outcome)).await;
     }
@@ -133,7 +134,7 @@ impl Tenant {
             if is_consistent {
                 attempt.began = first.began;
             }
-            let outcome = self.send(&attempt, scan.request(), &Need::Role(Role::Client)).await;
+            let outcome = self.send(&attempt, scan.request(), &Permission::Role(Role::Client)).await;
             let Ok(response) = outcome.and_then(Response::success) else { return };
             let what = format!("{} with {response}", scan.request());
             let Some(page) = scan.parse(&response) else {
@@ -141,23 +142,23 @@ impl Tenant {
             };
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             let found: Found = page.rows.iter().map(|(key, value)| (text(key), Some(text(value)))).collect();
-            self.judge_listing(&attempt, &found, |key| page.covered.contains(key.as_bytes()), &what);
+            self.check_listing(&attempt, &found, |key| page.covered.contains(key.as_bytes()), &what);
             let Some(next) = page.next else { return };
             scan = next;
         }
     }
 
     /// Sends a request with the token of `attempt`, and checks the node's access decision.
-    async fn send(&mut self, attempt: &Attempt, request: Request, need: &Need) -> Outcome<Response> {
+    async fn send(&mut self, attempt: &Attempt, request: Request, need: &Permission) -> Outcome<Response> {
         let authorized = request.clone().with("authorization", authorization(&attempt.login));
         let response = self.client.exchange(attempt.node, &authorized).await?;
         let verdict = match response.status {
-            401 => Verdict::Stranger,
+            401 => Verdict::Unauthenticated,
             403 => Verdict::Denied,
             503 => return Err(Error::Refused(response.to_string())),
             _ => Verdict::Allowed,
         };
-        self.judge(attempt, need, verdict, &format!("{request} with {response}"));
+        self.check(attempt, need, verdict, &format!("{request} with {response}"));
         request.classify(response)
     }
 }

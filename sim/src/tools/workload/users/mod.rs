@@ -64,7 +64,7 @@ pub struct Rights {
 impl Workload for Rights {
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if world.knobs().has_users {
-            spawn(try_as_stranger(world.clone()));
+            spawn(request_without_token(world.clone()));
             if self.changes_users {
                 let tenant = world.watcher().spawn(change(world.clone(), plan.heal_at, plan.end_at)).await;
                 phases.wait_for(Phase::Healed).await;
@@ -150,7 +150,7 @@ async fn audit(mut tenant: Tenant) {
 }
 
 /// Keeps sending requests without a token to all nodes. A node that has rejected one must never accept another.
-async fn try_as_stranger(cluster: impl Cluster) {
+async fn request_without_token(cluster: impl Cluster) {
     let mut closed = BTreeSet::new();
     loop {
         for node in cluster.nodes_up() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use matrixkv::types::Role;
 
 use super::{
-    accounts::{Login, Need, Verdict},
+    accounts::{Login, Permission, Verdict},
     tenant::{Attempt, Found, KEYS, Tenant},
 };
 use crate::{
@@ -26,7 +26,7 @@ pub struct Session {
     /// The latest command. Its login is the last one that the node accepted.
     attempt: Attempt,
     /// Whether the node treated the last command as unauthenticated.
-    is_stranger: bool,
+    is_unauthenticated: bool,
 }
 
 /// An error, or all strings and numbers of a reply in order.
@@ -46,7 +46,7 @@ fn flatten(reply: resp::Reply) -> Reply {
 
 fn verdict(reply: &Reply) -> Option<Verdict> {
     match reply.as_ref().map_err(|error| error.split(' ').next()) {
-        Err(Some("NOAUTH" | "WRONGPASS")) => Some(Verdict::Stranger),
+        Err(Some("NOAUTH" | "WRONGPASS")) => Some(Verdict::Unauthenticated),
         Err(Some("NOPERM")) => Some(Verdict::Denied),
         Err(_) => None,
         Ok(_) => Some(Verdict::Allowed),
@@ -61,22 +61,22 @@ impl Session {
     /// Opens a connection to `node`, without a token.
     pub async fn open(tenant: &Tenant, node: usize) -> Option<Session> {
         let connection = tenant.client.connect_redis(node).await.ok()?;
-        Some(Session { connection, attempt: tenant.begin(node, without_token()), is_stranger: true })
+        Some(Session { connection, attempt: tenant.begin(node, without_token()), is_unauthenticated: true })
     }
 
     /// Sends a random command, and checks the reply. Returns `None` if the connection's state is no longer certain.
     pub async fn send_any(&mut self, tenant: &mut Tenant) -> Option<()> {
-        if tenant.rng.chance(if self.is_stranger { 0.6 } else { 0.08 }) {
+        if tenant.rng.chance(if self.is_unauthenticated { 0.6 } else { 0.08 }) {
             return self.log_in(tenant).await;
         }
         let (key, other, value) = (tenant.draw_key(), tenant.draw_key(), tenant.client.new_value(0));
-        let (any, read) = (Need::Role(Role::Client), Need::Read(vec![key]));
+        let (any, read) = (Permission::Role(Role::Client), Permission::Read(vec![key]));
         // A key with `~` appended needs the same permissions, but never has a value.
         let (from, to) = (format!("{key}~1"), format!("{other}~2"));
         let (args, need) = match tenant.rng.below(29) {
             0..2 => return self.read(tenant, "GET", &[key]).await,
             2..4 => return self.read(tenant, "MGET", &[key, other]).await,
-            4 => (vec!["EXISTS", key, other], Need::Read(vec![key, other])),
+            4 => (vec!["EXISTS", key, other], Permission::Read(vec![key, other])),
             5..7 => (vec![pick(&mut tenant.rng, &["STRLEN", "TTL", "TYPE"]), key], read),
             7 => (vec![pick(&mut tenant.rng, &["PING", "INFO", "TIME"])], any),
             8 => {
@@ -95,7 +95,7 @@ impl Session {
             15..17 => {
                 return self.write(tenant, &["MSET", key, &value, other, &value], &[key, other], Some(&value)).await;
             }
-            17 => (vec!["EXPIRE", key, "99999999"], Need::Write(vec![key])),
+            17 => (vec!["EXPIRE", key, "99999999"], Permission::Write(vec![key])),
             18..20 => return self.transaction(tenant, key, &value).await,
             20..22 => return self.list(tenant).await,
             22 => return self.flush(tenant).await,
@@ -109,10 +109,10 @@ impl Session {
                     .write(tenant, &["EVAL", script, "2", key, other, &value], &[key, other], Some(&value))
                     .await;
             }
-            26 => (vec!["COPY", &from, &to], Need::Copy(key, other)),
+            26 => (vec!["COPY", &from, &to], Permission::Copy(key, other)),
             27 => (vec!["EVAL_RO", "return redis.call('GET', KEYS[1])", "1", key], read),
-            _ if tenant.rng.chance(0.5) => (vec!["SLOWLOG", "LEN"], Need::Role(Role::Admin)),
-            _ => (vec!["CLIENT", "LIST"], Need::Role(Role::Admin)),
+            _ if tenant.rng.chance(0.5) => (vec!["SLOWLOG", "LEN"], Permission::Role(Role::Admin)),
+            _ => (vec!["CLIENT", "LIST"], Permission::Role(Role::Admin)),
         };
         self.send(tenant, &args, &need).await.map(drop)
     }
@@ -126,16 +126,16 @@ impl Session {
             Some(name) => vec!["HELLO", "2", "AUTH", name, &login.token],
         };
         let previous = std::mem::replace(&mut self.attempt.login, login.clone());
-        if verdict(&self.send(tenant, &args, &Need::Role(Role::Client)).await?)? != Verdict::Allowed {
+        if verdict(&self.send(tenant, &args, &Permission::Role(Role::Client)).await?)? != Verdict::Allowed {
             self.attempt.login = previous;
         }
         Some(())
     }
 
     async fn read(&mut self, tenant: &Tenant, name: &str, keys: &[&'static str]) -> Option<()> {
-        let reply = self.send(tenant, &[&[name], keys].concat(), &Need::Read(keys.to_vec())).await?;
+        let reply = self.send(tenant, &[&[name], keys].concat(), &Permission::Read(keys.to_vec())).await?;
         for (key, found) in keys.iter().zip(reply.unwrap_or_default()) {
-            tenant.judge_value(self.attempt.began, key, found.as_deref());
+            tenant.check_value(self.attempt.began, key, found.as_deref());
         }
         Some(())
     }
@@ -148,7 +148,7 @@ impl Session {
         keys: &[&'static str],
         value: Option<&str>,
     ) -> Option<()> {
-        let reply = self.send(tenant, args, &Need::Write(keys.to_vec())).await;
+        let reply = self.send(tenant, args, &Permission::Write(keys.to_vec())).await;
         for key in keys {
             let outcome = match &reply {
                 None => Outcome::Unknown,
@@ -165,7 +165,7 @@ impl Session {
 
     /// Sends a transaction with a pause before `EXEC`. The permissions at the time of `EXEC` must apply.
     async fn transaction(&mut self, tenant: &mut Tenant, key: &'static str, value: &str) -> Option<()> {
-        if self.send(tenant, &["MULTI"], &Need::Role(Role::Client)).await?.is_err() {
+        if self.send(tenant, &["MULTI"], &Permission::Role(Role::Client)).await?.is_err() {
             return Some(());
         }
         self.exchange(&["SET", key, value]).await?.ok()?;
@@ -183,12 +183,12 @@ impl Session {
     async fn list(&mut self, tenant: &mut Tenant) -> Option<()> {
         let is_scan = tenant.rng.chance(0.5);
         let args: &[&str] = if is_scan { &["SCAN", "0", "COUNT", "20"] } else { &["KEYS", "*"] };
-        let Ok(texts) = self.send(tenant, args, &Need::Role(Role::Client)).await? else { return Some(()) };
+        let Ok(texts) = self.send(tenant, args, &Permission::Role(Role::Client)).await? else { return Some(()) };
         let mut texts = texts.into_iter().flatten();
         let is_complete = !is_scan || texts.next()? == "0";
         let found: Found = texts.map(|key| (key, None)).collect();
         let what = format!("{args:?} with {:.400}", format!("{:?}", found.keys()));
-        tenant.judge_listing(&self.attempt, &found, |_| is_complete, &what);
+        tenant.check_listing(&self.attempt, &found, |_| is_complete, &what);
         Some(())
     }
 
@@ -201,7 +201,7 @@ impl Session {
         if was_admin || !tenant.world().model().is_settled_since(tenant.world().now()) {
             return Some(());
         }
-        let reply = self.send(tenant, &["FLUSHDB"], &Need::WriteSome).await;
+        let reply = self.send(tenant, &["FLUSHDB"], &Permission::WriteSome).await;
         for key in KEYS {
             if tenant.may_have_written(&self.attempt, key) {
                 tenant.note_write(&self.attempt, key, None, Fate::Over(tenant.world().now()));
@@ -212,7 +212,7 @@ impl Session {
     }
 
     /// Sends a command with the connection's login, and checks the node's access decision.
-    async fn send(&mut self, tenant: &Tenant, args: &[&str], need: &Need) -> Option<Reply> {
+    async fn send(&mut self, tenant: &Tenant, args: &[&str], need: &Permission) -> Option<Reply> {
         self.attempt = tenant.begin(self.attempt.node, self.attempt.login.clone());
         let reply = self.exchange(args).await?;
         let what = format!("{args:?} with {:.400}", format!("{reply:?}"));
@@ -220,9 +220,9 @@ impl Session {
             tenant.users.violation(format!("node{} answers {what}, and the command is valid", self.attempt.node));
         }
         if let Some(verdict) = verdict(&reply) {
-            tenant.judge(&self.attempt, need, verdict, &what);
+            tenant.check(&self.attempt, need, verdict, &what);
         }
-        self.is_stranger = verdict(&reply) == Some(Verdict::Stranger);
+        self.is_unauthenticated = verdict(&reply) == Some(Verdict::Unauthenticated);
         Some(reply)
     }
 

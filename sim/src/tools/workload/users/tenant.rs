@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::types::Rng;
 
 use super::{
-    accounts::{Account, Login, NAMES, Need, Verdict},
+    accounts::{Account, Login, NAMES, Permission, Verdict},
     changes::Users,
 };
 use crate::{
@@ -94,12 +94,12 @@ impl Tenant {
     }
 
     /// Checks the node's `verdict` on a request that requires `need`.
-    pub fn judge(&self, attempt: &Attempt, need: &Need, verdict: Verdict, what: &str) {
+    pub fn check(&self, attempt: &Attempt, need: &Permission, verdict: Verdict, what: &str) {
         self.observe(attempt, what, |account| attempt.login.verdict(account, need) == verdict);
     }
 
     /// Checks the value that a read found. It must not come from a rejected write.
-    pub fn judge_value(&self, began: Duration, key: &str, found: Option<&str>) {
+    pub fn check_value(&self, began: Duration, key: &str, found: Option<&str>) {
         let possible: Vec<_> = self.values[key].since(began).map(Option::as_deref).collect();
         if !possible.contains(&found) {
             self.users
@@ -108,9 +108,9 @@ impl Tenant {
     }
 
     /// Checks that a read of all `covered` keys found exactly those that the user may read.
-    pub fn judge_listing(&self, attempt: &Attempt, found: &Found, covered: impl Fn(&str) -> bool, what: &str) {
+    pub fn check_listing(&self, attempt: &Attempt, found: &Found, covered: impl Fn(&str) -> bool, what: &str) {
         for (key, value) in found.iter().filter(|(key, value)| value.is_some() && KEYS.contains(&key.as_str())) {
-            self.judge_value(attempt.began, key, value.as_deref());
+            self.check_value(attempt.began, key, value.as_deref());
         }
         let is_there = |key: &&&str| self.values[**key].since(attempt.began).all(Option::is_some);
         let hidden: Vec<_> =
@@ -154,7 +154,7 @@ impl Tenant {
         let began = self.world().now();
         let response = self.administrator.execute(node, &Request::get(format!("/get?key={}", encoded(key)))).await;
         if let Ok(found) = response.and_then(|response| found_value(&response)) {
-            self.judge_value(began, key, found.as_deref());
+            self.check_value(began, key, found.as_deref());
         }
     }
 }

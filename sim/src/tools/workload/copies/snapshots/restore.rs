@@ -102,15 +102,15 @@ async fn start_without_key(world: &World, rng: &mut Rng) -> World {
 impl Restore<'_> {
     async fn under_faults(&mut self, rng: &mut Rng) -> Option<()> {
         let (world, present, mut faults) = (self.world, self.present.clone(), rng.fork());
-        let start_and_harm = async {
+        let start_and_inject = async {
             let gap_max = millis(pick(&mut faults, &[0, 300, 4000]));
             for &node in &present {
                 sleep(faults.duration(Duration::ZERO, gap_max)).await;
                 world.start(node);
             }
-            second::harm(world, 6, faults).await;
+            second::inject_faults(world, 6, faults).await;
         };
-        join(start_and_harm, eventually(world, async || self.attend(rng).await)).await.1
+        join(start_and_inject, eventually(world, async || self.attend(rng).await)).await.1
     }
 
     /// Polls each node's restore state, and sends the confirmation that a node is waiting for. Succeeds once all nodes
