@@ -79,7 +79,8 @@ pub struct Event {
 }
 
 /// How an operation ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Outcome {
     /// The operation took effect between its invocation and its response.
     Done,
@@ -92,11 +93,7 @@ pub enum Outcome {
 impl Outcome {
     /// Returns the outcome's name, as used in reports.
     pub fn name(self) -> &'static str {
-        match self {
-            Outcome::Done => "done",
-            Outcome::Failed => "failed",
-            Outcome::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 

@@ -1,9 +1,10 @@
 //! The workloads that the checker supports, under Jepsen's names.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 /// The meaning of a history's operations.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Model {
     /// Reads and writes of single keys are linearizable.
@@ -71,20 +72,7 @@ impl Model {
 
     /// Returns the name that `--model` accepts for this model.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Register => "register",
-            Self::CasRegister => "cas-register",
-            Self::MultiRegister => "multi-register",
-            Self::Mutex => "mutex",
-            Self::Counter => "counter",
-            Self::Set => "set",
-            Self::SetFull => "set-full",
-            Self::Bank => "bank",
-            Self::RwRegister => "rw-register",
-            Self::ListAppend => "list-append",
-            Self::UniqueIds => "unique-ids",
-            Self::Queue => "queue",
-        }
+        self.into()
     }
 
     /// Returns whether a client of this workload may invoke `function`. Transactional workloads accept any name.
@@ -102,12 +90,6 @@ impl Model {
             Self::MultiRegister | Self::RwRegister | Self::ListAppend => return true,
         };
         functions.contains(&function)
-    }
-}
-
-impl fmt::Display for Model {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 

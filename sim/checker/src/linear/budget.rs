@@ -23,14 +23,18 @@ impl Default for Budget {
 }
 
 /// The limit that was reached before a key was decided.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 pub enum Spent {
     /// [`Budget::steps`].
+    #[strum(to_string = "search steps ({0})")]
     Steps(u64),
     /// [`Budget::configurations`].
+    #[strum(to_string = "remembered configurations ({0})")]
     Configurations(usize),
     /// [`Budget::text_bytes`].
+    #[strum(to_string = "bytes of content ({0})")]
     TextBytes(usize),
     /// [`Budget::until`].
+    #[strum(to_string = "time")]
     Time,
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Spent, Verdict, explain_as, text::short};
+use super::{Verdict, explain_as, text::short};
 use crate::{
     edn::counted,
     history::{Function, Operation, Value},
@@ -24,17 +24,6 @@ impl fmt::Display for Verdict {
                 let rest = if *is_minimal { "" } else { "; the budget ran out, so fewer may suffice" };
                 write!(f, "  {} of {operations} operations on this key are enough to show it{rest}", shortest.len())
             }
-        }
-    }
-}
-
-impl fmt::Display for Spent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Steps(limit) => write!(f, "search steps ({limit})"),
-            Self::Configurations(limit) => write!(f, "remembered configurations ({limit})"),
-            Self::TextBytes(limit) => write!(f, "bytes of content ({limit})"),
-            Self::Time => f.write_str("time"),
         }
     }
 }

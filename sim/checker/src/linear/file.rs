@@ -1,7 +1,6 @@
 //! Reads a history in whichever of the known formats it is.
 
 use std::{
-    fmt,
     fs::File,
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
@@ -17,27 +16,20 @@ use crate::{
 };
 
 /// The supported file formats. The format is detected from the beginning of the file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 pub enum Format {
     /// Our own `history.jsonl`, or other JSON.
+    #[strum(to_string = "history.jsonl")]
     JsonLines,
     /// Jepsen's `history.txt` or `jepsen.log`.
+    #[strum(to_string = "Jepsen register log")]
     Jepsen,
     /// A map with get, put and append.
+    #[strum(to_string = "kv map history")]
     KvMap,
     /// Jepsen's `history.edn`.
+    #[strum(to_string = "Jepsen history.edn")]
     Edn,
-}
-
-impl fmt::Display for Format {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::JsonLines => "history.jsonl",
-            Self::Jepsen => "Jepsen register log",
-            Self::KvMap => "kv map history",
-            Self::Edn => "Jepsen history.edn",
-        })
-    }
 }
 
 /// A parsed history of registers, with at least one client operation.

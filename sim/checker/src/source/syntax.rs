@@ -1,24 +1,28 @@
 //! Detects the syntax of a file from its beginning. The file name is not used, because a pipe has none.
 
-use std::fmt;
-
 use super::{cursor::Cursor, log};
 use crate::{edn, text::BYTE_ORDER_MARK};
 
 /// The supported syntaxes of history files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 pub enum Syntax {
     /// A sequence of JSON objects.
+    #[strum(to_string = "history.jsonl")]
     JsonLines,
     /// A JSON array of objects, as elle-cli accepts.
+    #[strum(to_string = "JSON array")]
     JsonArray,
     /// Jepsen's `history.edn`.
+    #[strum(to_string = "Jepsen history.edn")]
     Edn,
     /// The EDN of Porcupine's tests, in which `""` means a missing key.
+    #[strum(to_string = "kv map history")]
     KvMap,
     /// Jepsen's `history.txt`: process, type, function and value on each line.
+    #[strum(to_string = "Jepsen history.txt")]
     Text,
     /// `jepsen.log`, which mixes such lines with other log messages.
+    #[strum(to_string = "jepsen.log")]
     Log,
 }
 
@@ -45,18 +49,5 @@ impl Syntax {
     /// Returns whether this is one of the JSON syntaxes.
     pub fn is_json(self) -> bool {
         matches!(self, Self::JsonLines | Self::JsonArray)
-    }
-}
-
-impl fmt::Display for Syntax {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::JsonLines => "history.jsonl",
-            Self::JsonArray => "JSON array",
-            Self::Edn => "Jepsen history.edn",
-            Self::KvMap => "kv map history",
-            Self::Text => "Jepsen history.txt",
-            Self::Log => "jepsen.log",
-        })
     }
 }

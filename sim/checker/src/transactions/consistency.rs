@@ -1,11 +1,12 @@
 //! The consistency models against which transactions are checked.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use super::violation::Level;
 
 /// A consistency model, as Elle defines it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Consistency {
     /// One serial order explains all reads, and agrees with real time.
@@ -80,17 +81,7 @@ impl Consistency {
 
     /// Returns Elle's name for this model, which `--consistency` accepts.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::StrictSerializable => "strict-serializable",
-            Self::StrongSessionSerializable => "strong-session-serializable",
-            Self::Serializable => "serializable",
-            Self::StrongSnapshotIsolation => "strong-snapshot-isolation",
-            Self::StrongSessionSnapshotIsolation => "strong-session-snapshot-isolation",
-            Self::SnapshotIsolation => "snapshot-isolation",
-            Self::ReadCommitted => "read-committed",
-            Self::RepeatableRead => "repeatable-read",
-            Self::ReadUncommitted => "read-uncommitted",
-        }
+        self.into()
     }
 
     /// Returns the verdict text for a history that satisfies this model.
@@ -113,12 +104,6 @@ impl Consistency {
             Self::ReadCommitted => (Level::ReadCommitted, Timing::Free),
             Self::ReadUncommitted => (Level::ReadUncommitted, Timing::Free),
         }
-    }
-}
-
-impl fmt::Display for Consistency {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 

@@ -32,21 +32,13 @@ pub fn or_nil(value: Option<&Value>) -> String {
 }
 
 /// The data type of the keys, under Elle's name for it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Workload {
     /// Transactions append unique elements to lists, and read whole lists.
     ListAppend,
     /// Transactions write unique values to registers, and read them.
     RwRegister,
-}
-
-impl fmt::Display for Workload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::ListAppend => "list-append",
-            Self::RwRegister => "rw-register",
-        })
-    }
 }
 
 /// A write or a read. The result of a read is known only if the transaction succeeded.

@@ -1,31 +1,22 @@
 //! Describes a violation by its standard anomaly name and an explanatory sentence.
 
-use std::fmt;
-
 use super::transaction::{History, Transaction};
 
 /// Isolation levels below strict serializability, the weakest first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 pub enum Level {
     /// Only writes are isolated from each other.
+    #[strum(to_string = "read uncommitted")]
     ReadUncommitted,
     /// Only final values of committed transactions are read.
+    #[strum(to_string = "read committed")]
     ReadCommitted,
     /// Each transaction reads from one state, and no update is lost.
+    #[strum(to_string = "snapshot isolation")]
     SnapshotIsolation,
     /// Transactions appear to run one at a time, in some order.
+    #[strum(to_string = "serializability")]
     Serializability,
-}
-
-impl fmt::Display for Level {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::ReadUncommitted => "read uncommitted",
-            Self::ReadCommitted => "read committed",
-            Self::SnapshotIsolation => "snapshot isolation",
-            Self::Serializability => "serializability",
-        })
-    }
 }
 
 /// Transactions that the consistency model does not allow.
