@@ -45,6 +45,7 @@ pub struct Shapes {
 }
 
 /// The counts and the workload evidence collected from a history.
+#[derive(Default)]
 pub struct Survey<'t> {
     pub syntax: Syntax,
     pub tally: Tally,
@@ -88,28 +89,7 @@ struct Access {
 impl<'t> Survey<'t> {
     pub fn of(source: Source<'t>) -> Result<Self, HistoryError> {
         let mut events = Events::new(source);
-        let mut survey = Self {
-            syntax: events.syntax().unwrap_or(Syntax::Edn),
-            tally: Tally::default(),
-            successes: Successes::default(),
-            accesses: BTreeMap::new(),
-            unfinished_line: None,
-            joined: Joined::default(),
-            keys: Keys::default(),
-            functions: BTreeMap::new(),
-            named_processes: BTreeMap::new(),
-            shapes: Default::default(),
-            read_without_key: None,
-            read_with_key: None,
-            read_with_argument: None,
-            has_key_field: false,
-            has_index_field: false,
-            has_final_reads: false,
-            has_sums: false,
-            repeats_an_add: false,
-            added: BTreeSet::new(),
-            open: BTreeMap::new(),
-        };
+        let mut survey = Self { syntax: events.syntax().unwrap_or_default(), ..Self::default() };
         for event in events.by_ref() {
             let (line, event) = event?;
             match source::client(&event) {

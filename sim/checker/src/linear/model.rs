@@ -100,6 +100,7 @@ pub(super) fn plus(content: Text<'_>, number: &str) -> Option<String> {
 }
 
 /// The table of interned contents.
+#[derive(Default)]
 pub(super) struct Contents {
     numbers: BTreeMap<Rc<str>, Content>,
     texts: Vec<Rc<str>>,
@@ -114,16 +115,8 @@ pub(super) struct Contents {
 
 impl Contents {
     fn new() -> Self {
-        let none: Rc<str> = "".into();
-        let texts = vec![none.clone(), none];
-        Self {
-            numbers: BTreeMap::new(),
-            texts,
-            appended: BTreeMap::new(),
-            added: BTreeMap::new(),
-            seen: None,
-            bytes: 0,
-        }
+        // Reserve the numbers `MISSING` and `UNSEEN`.
+        Self { texts: vec![Rc::from(""); 2], ..Self::default() }
     }
 
     /// Returns the number of interned contents.

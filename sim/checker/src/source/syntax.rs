@@ -4,7 +4,7 @@ use super::{cursor::Cursor, log};
 use crate::{edn, text::BYTE_ORDER_MARK};
 
 /// The supported syntaxes of history files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display)]
 pub enum Syntax {
     /// A sequence of JSON objects.
     #[strum(to_string = "history.jsonl")]
@@ -13,6 +13,7 @@ pub enum Syntax {
     #[strum(to_string = "JSON array")]
     JsonArray,
     /// Jepsen's `history.edn`.
+    #[default]
     #[strum(to_string = "Jepsen history.edn")]
     Edn,
     /// The EDN of Porcupine's tests, in which `""` means a missing key.
