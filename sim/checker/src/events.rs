@@ -29,6 +29,18 @@ pub enum EventType {
     Info,
 }
 
+impl EventType {
+    /// Returns the outcome that a completion reports, or `None` for an invocation.
+    pub(crate) fn outcome(self) -> Option<Outcome> {
+        match self {
+            Self::Invoke => None,
+            Self::Ok => Some(Outcome::Done),
+            Self::Fail => Some(Outcome::Failed),
+            Self::Info => Some(Outcome::Unknown),
+        }
+    }
+}
+
 /// The function of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -174,25 +186,18 @@ pub fn operations(history: &[Event]) -> Result<Vec<Operation>, HistoryError> {
             return Err(HistoryError::at(index, format!("time goes back from {time} to {}", event.time)));
         }
         time = event.time;
-        match event.event_type {
-            EventType::Invoke => {
-                let operation = invoked(index, event)?;
-                if open.insert(event.process, operations.len()).is_some() {
-                    return Err(HistoryError::at(
-                        index,
-                        format!("process {} already has a pending invocation", event.process),
-                    ));
-                }
-                operations.push(operation);
+        let error = |why: &str| HistoryError::at(index, format!("process {} {why}", event.process));
+        if let Some(outcome) = event.event_type.outcome() {
+            let place = open.remove(&event.process).ok_or_else(|| error("has no pending invocation"))?;
+            let operation = &mut operations[place];
+            if event.f != operation.f || event.key != operation.key {
+                return Err(error("had invoked another function, key or value"));
             }
-            _ => {
-                let Some(place) = open.remove(&event.process) else {
-                    return Err(HistoryError::at(
-                        index,
-                        format!("process {} has no pending invocation", event.process),
-                    ));
-                };
-                answered(index, event, &mut operations[place])?;
+            answered(index, event, outcome, operation)?;
+        } else {
+            operations.push(invoked(index, event)?);
+            if open.insert(event.process, operations.len() - 1).is_some() {
+                return Err(error("already has a pending invocation"));
             }
         }
     }
@@ -229,20 +234,9 @@ fn invoked(index: usize, event: &Event) -> Result<Operation, HistoryError> {
 }
 
 /// Validates the response `event` and completes `operation` with it.
-fn answered(index: usize, event: &Event, operation: &mut Operation) -> Result<(), HistoryError> {
-    if event.f != operation.f || event.key != operation.key {
-        return Err(HistoryError::at(
-            index,
-            format!("process {} had invoked another function, key or value", event.process),
-        ));
-    }
-    operation.outcome = match event.event_type {
-        EventType::Ok => Outcome::Done,
-        EventType::Fail => Outcome::Failed,
-        EventType::Info => Outcome::Unknown,
-        EventType::Invoke => unreachable!("an invocation is no answer"),
-    };
-    if operation.outcome != Outcome::Unknown {
+fn answered(index: usize, event: &Event, outcome: Outcome, operation: &mut Operation) -> Result<(), HistoryError> {
+    operation.outcome = outcome;
+    if outcome != Outcome::Unknown {
         operation.return_index = Some(index);
         operation.return_time = Some(event.time);
     }

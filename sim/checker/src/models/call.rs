@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     edn::{Edn, excerpt},
-    history::{EventType, HistoryError, Outcome},
+    history::{HistoryError, Outcome},
     source::{self, Events, Source},
     timeline::Bar,
 };
@@ -36,19 +36,14 @@ pub fn calls_by_key(source: Source<'_>, has_keys: bool) -> Result<BTreeMap<Edn<'
         let error = |why: &str| HistoryError::at(line, format!("process {process} {why}"));
         now = event.get("time").and_then(source::time).unwrap_or_default().max(now);
         let (key, value) = take_key_and_value(&mut event, has_keys);
-        let outcome = match source::event_type(&event) {
-            EventType::Invoke => {
-                let calls = keys.entry(key.clone()).or_default();
-                if open.insert(process, (key, calls.len())).is_some() {
-                    return Err(error("already has a pending invocation"));
-                }
-                let span = Bar { process, invoke_index: index, invoke_time: now, ..Bar::default() };
-                calls.push(Call::new(&event, value, span, line));
-                continue;
+        let Some(outcome) = source::event_type(&event).outcome() else {
+            let calls = keys.entry(key.clone()).or_default();
+            if open.insert(process, (key, calls.len())).is_some() {
+                return Err(error("already has a pending invocation"));
             }
-            EventType::Ok => Outcome::Done,
-            EventType::Fail => Outcome::Failed,
-            EventType::Info => Outcome::Unknown,
+            let span = Bar { process, invoke_index: index, invoke_time: now, ..Bar::default() };
+            calls.push(Call::new(&event, value, span, line));
+            continue;
         };
         let (asked, place) = open.remove(&process).ok_or_else(|| error("has no pending invocation"))?;
         let call = &mut keys.get_mut(&asked).expect("the invocation made it")[place];

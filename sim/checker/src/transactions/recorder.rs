@@ -36,14 +36,9 @@ impl Recorder {
         operations: impl Fn() -> Result<Vec<Operation>, String>,
     ) -> Result<(), String> {
         self.events += 1;
-        let outcome = match event_type {
-            EventType::Invoke => {
-                self.has_invocations = true;
-                return self.invoke(line, process, self.events, operations()?);
-            }
-            EventType::Ok => Outcome::Done,
-            EventType::Fail => Outcome::Failed,
-            EventType::Info => Outcome::Unknown,
+        let Some(outcome) = event_type.outcome() else {
+            self.has_invocations = true;
+            return self.invoke(line, process, self.events, operations()?);
         };
         if !self.has_invocations {
             self.invoke(line, process, 0, operations()?)?;
