@@ -20,7 +20,8 @@ use crate::{
 const CANDIDATES_MAX: usize = 3;
 
 pub fn check(name: &str, source: Source, survey: &Survey, options: &Options) -> Result<Draft, HistoryError> {
-    let mut history = History::parse_lean(source)?;
+    // Drop the fields that no verdict needs, because they take most of an event's memory.
+    let mut history = History::read(source, |field| matches!(field, "node" | linear::SUM))?;
     let spelling = Spelling::of(&std::mem::take(&mut history.records));
     let spelled = |value: &Edn| spelling.text(&to_json(value, survey.syntax.is_json()));
     let (budget, count) = (options.budget(), history.operations.len());

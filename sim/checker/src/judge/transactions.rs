@@ -12,7 +12,7 @@ use crate::{
     edn::Edn,
     history::HistoryError,
     source::Source,
-    transactions::{self, Finding, History, Value, Workload},
+    transactions::{self, Finding, History, Recorder, Value, Workload},
 };
 
 pub fn check(
@@ -23,7 +23,7 @@ pub fn check(
     options: &Options,
 ) -> Result<Draft, HistoryError> {
     let workload = if model == Model::RwRegister { Workload::RwRegister } else { Workload::ListAppend };
-    let history = History::read_as(source, workload)?;
+    let history = History::read(source, Recorder::of(workload))?;
     let initial = options.initial().filter(|value| *value != Edn::Nil && workload == Workload::RwRegister);
     let initial = initial.map(|value| value.int().map_or_else(|| Value::Text(value.to_string()), Value::Number));
     let consistency = options.consistency.unwrap_or_default();

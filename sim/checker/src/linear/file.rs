@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    edn::{self, Lines},
+    edn,
     record::{Record, Spelling},
 };
 use crate::{
@@ -53,15 +53,12 @@ impl History {
 
     /// Reads `text`. Comments may come first.
     pub fn parse(text: &str) -> Result<Self, HistoryError> {
-        Self::of_lines(edn::read(text)?)
+        Self::read(text.into(), |_| true)
     }
 
-    /// Like [`Self::parse`], but the records keep only the fields that a verdict needs.
-    pub(crate) fn parse_lean(source: Source) -> Result<Self, HistoryError> {
-        Self::of_lines(edn::read_lean(source)?)
-    }
-
-    fn of_lines((syntax, lines): (Syntax, Lines)) -> Result<Self, HistoryError> {
+    /// Reads `source`. Of the extra fields of a record, it keeps those for which `is_kept` returns true.
+    pub(crate) fn read(source: Source, is_kept: fn(&str) -> bool) -> Result<Self, HistoryError> {
+        let (syntax, lines) = edn::read(source, is_kept)?;
         let format = match syntax {
             Syntax::JsonLines | Syntax::JsonArray => Format::JsonLines,
             Syntax::Text | Syntax::Log => Format::Jepsen,

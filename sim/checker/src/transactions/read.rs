@@ -40,15 +40,11 @@ impl History {
 
     /// Like `parse`, but rejects operations that do not belong to `workload`.
     pub fn parse_as(text: &str, workload: Workload) -> Result<Self, HistoryError> {
-        Self::read_as(text.into(), workload)
+        Self::read(text.into(), Recorder::of(workload))
     }
 
-    /// Like [`Self::parse_as`], but reads the events in the order that `source` specifies.
-    pub(crate) fn read_as(source: Source, workload: Workload) -> Result<Self, HistoryError> {
-        Self::read(source, Recorder::of(workload))
-    }
-
-    fn read(source: Source, mut recorder: Recorder) -> Result<Self, HistoryError> {
+    /// Reads the events into `recorder`, in the order that `source` specifies.
+    pub(crate) fn read(source: Source, mut recorder: Recorder) -> Result<Self, HistoryError> {
         for event in Events::new(source) {
             let (line, event) = event?;
             let Some(process) = client(&event) else { continue };

@@ -11,7 +11,7 @@ mod write;
 
 use serde_json::{Value as Json, json};
 
-pub(super) use read::{Lines, read, read_lean};
+pub(super) use read::read;
 pub(super) use write::write_files;
 
 use crate::{edn::Edn, source::EDN};

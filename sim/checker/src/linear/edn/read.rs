@@ -21,17 +21,8 @@ use crate::{
 /// Events, each with its zero-based line number.
 pub type Lines = Vec<(usize, Record)>;
 
-/// Reads a whole history.
-pub fn read(text: &str) -> Result<(Syntax, Lines), HistoryError> {
-    read_fields(text.into(), |_| true)
-}
-
-/// Like [`read`], but drops the extra fields that no verdict needs. Those fields take most of an event's memory.
-pub(crate) fn read_lean(source: Source) -> Result<(Syntax, Lines), HistoryError> {
-    read_fields(source, |field| matches!(field, "node" | SUM))
-}
-
-fn read_fields(source: Source, is_kept: fn(&str) -> bool) -> Result<(Syntax, Lines), HistoryError> {
+/// Reads a whole history. Of the extra fields of an event, it keeps those for which `is_kept` returns true.
+pub fn read(source: Source, is_kept: fn(&str) -> bool) -> Result<(Syntax, Lines), HistoryError> {
     let events = Events::new(source);
     let syntax = events.syntax();
     let mut lines = Lines::new();

@@ -32,7 +32,7 @@ fn nothing_is_lost_on_the_way_through_jsonl() {
 {:type :invoke, :process 15, :f :read, :value nil, :time 7, :index 6}
 {:type :ok, :process 15, :f :read, :value 3, :time 8, :index 7}
 "#;
-    let events = |text: &str| read(text).unwrap();
+    let events = |text: &str| read(text.into(), |_| true).unwrap();
     assert_eq!(events(&there_and_back(history)), events(history), "{}", there_and_back(history));
     for part in [
         ":process :nemesis",
