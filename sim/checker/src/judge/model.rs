@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use crate::source::REGISTER_FUNCTIONS;
+
 /// The meaning of a history's operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
@@ -78,9 +80,7 @@ impl Model {
     /// Returns whether a client of this workload may invoke `function`. Transactional workloads accept any name.
     pub(super) fn has(self, function: &str) -> bool {
         let functions: &[&str] = match self {
-            Self::Register | Self::CasRegister => {
-                &["read", "get", "write", "put", "set", "delete", "cas", "append", "add"]
-            }
+            Self::Register | Self::CasRegister => &REGISTER_FUNCTIONS,
             Self::Mutex => &["acquire", "release"],
             Self::Counter => &["read", "get", "add"],
             Self::Set | Self::SetFull => &["read", "get", "add", "broadcast"],

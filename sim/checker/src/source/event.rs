@@ -7,23 +7,11 @@ use crate::{
     history::EventType,
 };
 
-/// A process that invokes one of these is a client, whatever its name.
-const CLIENT_FUNCTIONS: [&str; 14] = [
-    "read",
-    "get",
-    "write",
-    "put",
-    "set",
-    "delete",
-    "cas",
-    "append",
-    "add",
-    "broadcast",
-    "acquire",
-    "release",
-    "transfer",
-    "txn",
-];
+/// The functions of a register, in Jepsen's words and in ours.
+pub const REGISTER_FUNCTIONS: [&str; 9] = ["read", "get", "write", "put", "set", "delete", "cas", "append", "add"];
+
+/// A process that invokes one of these or a register's function is a client, whatever its name.
+const OTHER_CLIENT_FUNCTIONS: [&str; 5] = ["broadcast", "acquire", "release", "transfer", "txn"];
 
 /// The names of the operations inside a transaction.
 const IN_TRANSACTION: [&str; 5] = ["r", "w", "append", "read", "write"];
@@ -113,7 +101,9 @@ pub fn operation_name<'a>(value: &'a Edn) -> Option<&'a str> {
 /// Returns whether a process without a number behaves like a client. Skipping it as a nemesis would hide its reads and
 /// writes.
 fn is_named_client(event: &Edn, name: &Edn) -> bool {
-    (CLIENT_FUNCTIONS.contains(&function(event)) || event.get("f").is_none()) && may_be_client(event, name)
+    let f = function(event);
+    (REGISTER_FUNCTIONS.contains(&f) || OTHER_CLIENT_FUNCTIONS.contains(&f) || event.get("f").is_none())
+        && may_be_client(event, name)
 }
 
 fn may_be_client(event: &Edn, name: &Edn) -> bool {

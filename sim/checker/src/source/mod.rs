@@ -19,7 +19,10 @@ mod shape;
 mod syntax;
 
 use cursor::Cursor;
-pub use event::{client, error_of_named_process, event_type, function, is_read, operation_name, takes_value, time};
+pub use event::{
+    REGISTER_FUNCTIONS, client, error_of_named_process, event_type, function, is_read, operation_name, takes_value,
+    time,
+};
 pub use json::EDN;
 pub use keys::{Keys, key_and_value};
 pub use order::{exact_time, sort_by_time};

@@ -4,10 +4,8 @@
 //! A register may itself hold lists and maps, so in general one event does not reveal whether its value includes a key.
 //! The invocation of a read does, because a read of a single register needs no argument.
 
-use super::event::{client, event_type, function, is_read, operation_name};
+use super::event::{REGISTER_FUNCTIONS, client, event_type, function, is_read, operation_name};
 use crate::{edn::Edn, history::EventType};
-
-const FUNCTIONS: [&str; 9] = ["read", "get", "write", "put", "set", "delete", "cas", "append", "add"];
 
 /// The usual names of the fields of a value that is a map.
 const KEY: &[&str] = &["key", "k"];
@@ -34,7 +32,7 @@ impl Shape {
         let (mut of_read, mut of_write) = (None, None);
         for event in events.filter(|event| client(event).is_some() && event_type(event) == EventType::Invoke) {
             let (f, value) = (function(&event), event.get("value").unwrap_or(&Edn::Nil));
-            if !FUNCTIONS.contains(&f) || event.get("key").is_some() {
+            if !REGISTER_FUNCTIONS.contains(&f) || event.get("key").is_some() {
                 return Self::Plain;
             }
             if is_read(f) {
@@ -74,7 +72,8 @@ impl Shape {
     /// Rewrites the value of a client's event to Jepsen's form. On failure, the error describes the expected form.
     pub fn normalize(self, event: &mut Edn) -> Result<(), String> {
         let f = function(event);
-        let Some(value) = event.get("value").filter(|_| client(event).is_some() && FUNCTIONS.contains(&f)) else {
+        let Some(value) = event.get("value").filter(|_| client(event).is_some() && REGISTER_FUNCTIONS.contains(&f))
+        else {
             return Ok(());
         };
         // A transaction may have the name of a register's function.
