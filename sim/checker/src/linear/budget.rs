@@ -22,6 +22,19 @@ impl Default for Budget {
     }
 }
 
+impl Budget {
+    /// Returns the first limit that a search has reached with this much work and memory, as an error.
+    pub(crate) fn check(&self, steps: u64, configurations: usize, text_bytes: usize) -> Result<(), Spent> {
+        match self.until {
+            _ if steps >= self.steps => Err(Spent::Steps(self.steps)),
+            _ if configurations >= self.configurations => Err(Spent::Configurations(self.configurations)),
+            _ if text_bytes > self.text_bytes => Err(Spent::TextBytes(self.text_bytes)),
+            Some(until) if Instant::now() >= until => Err(Spent::Time),
+            _ => Ok(()),
+        }
+    }
+}
+
 /// The limit that was reached before a key was decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 pub enum Spent {

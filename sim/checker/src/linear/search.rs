@@ -29,7 +29,6 @@
 //! 10^24. A positive verdict does not depend on the hash, because its linearization is verified by replay.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
 
 use super::budget::{Budget, Spent};
 use super::list::{List, Span};
@@ -169,7 +168,7 @@ impl Search {
             if self.known_left == 0 {
                 return Ok(true);
             }
-            self.check_budget()?;
+            self.budget.check(self.placements, self.memo.len(), self.model.contents.bytes)?;
             self.reached = self.reached.max(self.first_return());
             if self.memo.insert(self.configuration()) && !self.is_misled() {
                 let choices = self.choices();
@@ -201,18 +200,6 @@ impl Search {
     fn first_return(&self) -> usize {
         let first = self.list.events().find(|(_, is_return)| *is_return);
         first.and_then(|(step, _)| self.model.steps[step].span.1).expect("a known operation is left")
-    }
-
-    fn check_budget(&self) -> Result<(), Spent> {
-        match self.budget {
-            Budget { steps, .. } if self.placements >= steps => Err(Spent::Steps(steps)),
-            Budget { configurations, .. } if self.memo.len() >= configurations => {
-                Err(Spent::Configurations(configurations))
-            }
-            Budget { text_bytes, .. } if self.model.contents.bytes > text_bytes => Err(Spent::TextBytes(text_bytes)),
-            Budget { until: Some(until), .. } if Instant::now() >= until => Err(Spent::Time),
-            _ => Ok(()),
-        }
     }
 
     /// Returns the hash of the current configuration. The content is spread over all bits, so that it does not collide

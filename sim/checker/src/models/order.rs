@@ -13,7 +13,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash},
-    time::Instant,
 };
 
 use super::Call;
@@ -185,15 +184,7 @@ impl Search<'_> {
         // The untried choices of the first configuration, and of the one after each call that this attempt has placed.
         let mut untried = vec![self.choices(limits.detours, limits.detours).into_iter()];
         while self.unplaced > 0 {
-            if self.steps > budget.steps {
-                return Err(Spent::Steps(budget.steps));
-            }
-            if visited.len() > budget.configurations {
-                return Err(Spent::Configurations(budget.configurations));
-            }
-            if budget.until.is_some_and(|until| Instant::now() >= until) {
-                return Err(Spent::Time);
-            }
+            budget.check(self.steps, visited.len(), 0)?;
             let depth = self.trail.len();
             let Some(choice) = untried[depth - start].next() else {
                 if depth == start || depth + limits.window <= deepest {

@@ -11,7 +11,6 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     rc::Rc,
-    time::Instant,
 };
 
 use super::transactions::{Cell, Register, Transaction, Transactions, UNSEEN};
@@ -101,10 +100,11 @@ struct Sweep<'t> {
 pub fn sweep<'t>(transactions: &'t Transactions<'t>, unknowns: Unknowns, budget: Budget) -> End {
     let all = &transactions.all;
     let is_hasty = matches!(unknowns, Unknowns::Hasty);
+    let steps = budget.steps.saturating_add(STEPS_EACH * all.len() as u64);
     let mut sweep = Sweep {
         transactions,
         unknowns,
-        budget: Budget { steps: budget.steps.saturating_add(STEPS_EACH * all.len() as u64), ..budget },
+        budget: Budget { steps, configurations: budget.configurations / CONFIGURATION_SIZE, ..budget },
         now: 0,
         explained: 0,
         begun: 0,
@@ -200,7 +200,8 @@ impl Sweep<'_> {
         }
         let (mut seen, mut next) = (Frontier::default(), Frontier::default());
         while let Some((mut configuration, used)) = queue.pop_front() {
-            self.spend(seen.0.len() + queue.len())?;
+            self.budget.check(self.steps, seen.0.len() + queue.len(), 0)?;
+            self.steps += 1;
             self.place_reads(&mut configuration);
             if let Ok(at) = configuration.placed.binary_search(&answered) {
                 configuration.placed.remove(at);
@@ -215,17 +216,6 @@ impl Sweep<'_> {
             }
         }
         Ok(next)
-    }
-
-    fn spend(&mut self, configurations: usize) -> Result<(), Spent> {
-        self.steps += 1;
-        let most = self.budget.configurations / CONFIGURATION_SIZE;
-        match self.budget {
-            Budget { steps, .. } if self.steps > steps => Err(Spent::Steps(steps)),
-            _ if configurations > most => Err(Spent::Configurations(most)),
-            Budget { until: Some(until), .. } if Instant::now() >= until => Err(Spent::Time),
-            _ => Ok(()),
-        }
     }
 
     /// Adds a configuration, unless `frontier` already has it with a subset of the `used` writes. Returns whether it
