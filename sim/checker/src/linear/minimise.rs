@@ -15,8 +15,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::budget::{Budget, Spent};
-use super::observe::{Made, Text, grows, made, relevant, seen, shows};
-use super::search::search;
+use super::observe::{BlindWrites, Made, Text, grows, made, relevant, seen, shows};
+use super::search::{Answer, search};
 use crate::history::{Function, Operation, Outcome};
 
 /// How many operations before the violation are tried first. The number then doubles until they fail by themselves.
@@ -35,25 +35,17 @@ const SEARCH_PART: u64 = 20;
 /// A non-linearizable fragment, and whether it is certain that no operation can be removed from it.
 pub(super) type Piece = (Vec<Operation>, bool);
 
-/// Returns the smallest non-linearizable fragment that it can find in `operations`. A search must already have shown
-/// that they are not linearizable, getting as far as the response at `reached`.
-pub(super) fn minimise(operations: &[&Operation], reached: usize, budget: Budget) -> Piece {
+/// Returns the smallest non-linearizable fragment that it can find in `operations`, whose `search` found no
+/// linearization. If that search exhausted its budget, returns `None` unless a few operations around the point where it
+/// got stuck fail by themselves.
+pub(super) fn minimise(operations: &[&Operation], search: &Answer, budget: Budget) -> Option<Piece> {
     let operations = relevant(operations);
     let mut work = Work::new(budget);
-    let start = work.failing_near(&operations, reached).unwrap_or_else(|| {
-        work = Work::new(budget);
-        operations.iter().copied().cloned().collect()
-    });
-    work.minimise_with_answers(start, &operations)
-}
-
-/// Like `minimise`, but for `operations` whose search was inconclusive. Returns `None` unless a few operations around
-/// `reached` fail by themselves.
-pub(super) fn minimise_near(operations: &[&Operation], reached: usize, budget: Budget) -> Option<Piece> {
-    let operations = relevant(operations);
-    let mut work = Work::new(budget);
-    let start = work.failing_near(&operations, reached)?;
-    Some(work.minimise_with_answers(start, &operations))
+    if let Some(start) = work.failing_near(&operations, search.reached) {
+        return Some(work.minimise_with_answers(start, &operations));
+    }
+    let whole = || operations.iter().copied().cloned().collect();
+    (search.found == Ok(false)).then(|| Work::new(budget).minimise_with_answers(whole(), &operations))
 }
 
 /// The order in which operations are removed. Different orders give different fragments, and the smallest is reported.
@@ -316,9 +308,8 @@ struct Reach {
 
 /// The writes that hide earlier operations from later ones.
 struct Shadows<'a> {
-    /// For each remaining blind write, its invocation and the earliest response among the blind writes invoked then or
-    /// later.
-    ends: Vec<(usize, usize)>,
+    /// The blind writes that remain.
+    blind: BlindWrites,
     /// The invocations of the writes of each value. Removed writes are included, because their readers depend on them
     /// in turn.
     writes: BTreeMap<Text<'a>, Vec<usize>>,
@@ -328,13 +319,7 @@ impl<'a> Shadows<'a> {
     fn new(kept: &[&'a Operation], gone: &[bool]) -> Self {
         let is_blind = |operation: &Operation| matches!(operation.f, Function::Set | Function::Delete);
         let staying = kept.iter().zip(gone).filter(|(_, gone)| !**gone).map(|(operation, _)| *operation);
-        let mut ends: Vec<(usize, usize)> = Vec::new();
-        for operation in staying.rev().filter(|operation| is_blind(operation)) {
-            let Some(end) = operation.return_index else { continue };
-            let least = ends.last().map_or(end, |(_, least)| end.min(*least));
-            ends.push((operation.invoke_index, least));
-        }
-        ends.reverse();
+        let spans = staying.filter(|one| is_blind(one)).map(|one| (one.invoke_index, one.return_index));
         let mut writes: BTreeMap<Text<'_>, Vec<usize>> = BTreeMap::new();
         for operation in kept {
             if let Some(Made::Value(value)) = made(operation)
@@ -343,15 +328,13 @@ impl<'a> Shadows<'a> {
                 writes.entry(value).or_default().push(operation.invoke_index);
             }
         }
-        Self { ends, writes }
+        Self { blind: BlindWrites::new(spans), writes }
     }
 
     fn reach(&self, write: &Operation, made: Made<'_>) -> Reach {
         let mut reach = Reach { from: write.invoke_index, covered: usize::MAX, renewed: usize::MAX };
         let (Some(answer), Made::Value(value)) = (write.return_index, made) else { return reach };
-        if let Some((_, least)) = self.ends.get(self.ends.partition_point(|(invoke, _)| *invoke <= answer)) {
-            reach.covered = *least;
-        }
+        reach.covered = self.blind.first_end_after(answer);
         let writes = self.writes.get(&value).map_or(&[][..], Vec::as_slice);
         if let Some(next) = writes.get(writes.partition_point(|invoke| *invoke <= answer)) {
             reach.renewed = *next;

@@ -92,14 +92,10 @@ pub fn check_operations(operations: &[Operation], budget: Budget) -> Verdict {
     let mut undecided = None;
     for (key, of_key) in &keys {
         let answer = search::search(of_key, budget);
-        let piece = match answer.found {
-            Ok(true) => continue,
-            Ok(false) => Some(minimise::minimise(of_key, answer.reached, budget)),
-            // The search exhausted its budget, but a fragment near the point where it got stuck may still show a
-            // violation.
-            Err(_) => minimise::minimise_near(of_key, answer.reached, budget),
-        };
-        if let Some((shortest, is_minimal)) = piece {
+        if answer.found == Ok(true) {
+            continue;
+        }
+        if let Some((shortest, is_minimal)) = minimise::minimise(of_key, &answer, budget) {
             let kind = classify::classify(&shortest, of_key);
             return Verdict::Violation { key: key.to_string(), kind, operations: of_key.len(), shortest, is_minimal };
         }

@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 
+use super::list::Span;
 use crate::history::{Function, Operation, Outcome, Value};
 
 /// The content of a key; `None` is a missing key.
@@ -99,6 +100,26 @@ impl<'a> Sightings<'a> {
             Made::Value(value) if !self.grows => self.last.get(&value).is_some_and(|last| *last > invoke),
             _ => self.last.iter().any(|(text, last)| *last > invoke && shows(made, *text, self.grows)),
         }
+    }
+}
+
+/// The completed blind writes of a key, which hide earlier writes from later reads. Holds for each write its
+/// invocation, and the earliest response among the writes invoked then or later.
+pub(super) struct BlindWrites(Vec<(usize, usize)>);
+
+impl BlindWrites {
+    /// Collects the writes at `spans`, which must be in invocation order.
+    pub(super) fn new(spans: impl Iterator<Item = Span>) -> Self {
+        let mut ends: Vec<_> = spans.filter_map(|(invoke, end)| Some((invoke, end?))).collect();
+        for later in (1..ends.len()).rev() {
+            ends[later - 1].1 = ends[later - 1].1.min(ends[later].1);
+        }
+        Self(ends)
+    }
+
+    /// Returns the earliest response to a write that was invoked after the event `index`, or `usize::MAX`.
+    pub(super) fn first_end_after(&self, index: usize) -> usize {
+        self.0.get(self.0.partition_point(|(invoke, _)| *invoke <= index)).map_or(usize::MAX, |(_, end)| *end)
     }
 }
 

@@ -31,9 +31,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::budget::{Budget, Spent};
-use super::list::{List, Span};
+use super::list::List;
 use super::model::{Call, Content, MISSING, Model, Step, plus};
-use super::observe::{Made, grows, made, relevant, seen};
+use super::observe::{BlindWrites, Made, grows, made, relevant, seen};
 use crate::hash::HashSet;
 use crate::history::Operation;
 
@@ -426,16 +426,9 @@ impl Search {
 
 /// Returns, for each step, the earliest response to a blind write that was invoked after the step had ended.
 fn covers(model: &Model) -> Vec<usize> {
-    let mut ends: Vec<Span> = Vec::new();
-    for step in model.steps.iter().rev() {
-        let (Call::Write(_), (invoke, Some(end))) = (step.call, step.span) else { continue };
-        let least = ends.last().and_then(|(_, least)| *least).map_or(end, |least| end.min(least));
-        ends.push((invoke, Some(least)));
-    }
-    ends.reverse();
-    let cover =
-        |answer: usize| ends.get(ends.partition_point(|(invoke, _)| *invoke < answer)).and_then(|(_, end)| *end);
-    model.steps.iter().map(|step| step.span.1.and_then(cover).unwrap_or(usize::MAX)).collect()
+    let writes = model.steps.iter().filter(|step| matches!(step.call, Call::Write(_)));
+    let writes = BlindWrites::new(writes.map(|step| step.span));
+    model.steps.iter().map(|step| step.span.1.map_or(usize::MAX, |end| writes.first_end_after(end))).collect()
 }
 
 /// Verifies a linearization by replaying it on a plain string, without any of the search's shortcuts.
