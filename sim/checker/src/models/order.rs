@@ -45,9 +45,6 @@ pub trait Object {
     /// Returns whether `call` would leave the current state unchanged.
     fn is_observation(&self, call: usize) -> bool;
 
-    /// Returns the equivalence class of `call`. Calls in one class have the same effect and the same response.
-    fn class(&self, call: usize) -> usize;
-
     /// Ranks a call without a response, where lower ranks are tried first. Returns `None` if it seems to help none of
     /// the `pending` calls.
     fn usefulness(&self, call: usize, pending: &[usize]) -> Option<u128>;
@@ -67,7 +64,8 @@ pub enum Order {
 }
 
 /// Searches for a linearization of `calls`, which must be sorted by invocation and must not include failed calls.
-pub fn search(calls: &[&Call], object: &mut dyn Object, budget: Budget) -> Order {
+/// `classes` is the result of [`classes`] for these calls.
+pub fn search(calls: &[&Call], classes: &[usize], object: &mut dyn Object, budget: Budget) -> Order {
     let budget = Budget {
         steps: budget.steps.saturating_add(STEPS_PER_CALL * calls.len() as u64),
         configurations: budget.configurations.saturating_add(CONFIGURATIONS_PER_CALL * calls.len()),
@@ -76,7 +74,8 @@ pub fn search(calls: &[&Call], object: &mut dyn Object, budget: Budget) -> Order
     let mut rng = fastrand::Rng::with_seed(0);
     let mut search = Search {
         calls,
-        list: available_calls(calls, object),
+        classes,
+        list: available_calls(calls, classes),
         object,
         fingerprints: calls.iter().map(|_| rng.u128(..)).collect(),
         trail: Vec::new(),
@@ -125,18 +124,24 @@ impl Limits {
 
 /// Builds the list of all calls. Identical calls without a response are queued, so that only one is available at a
 /// time.
-fn available_calls(calls: &[&Call], object: &dyn Object) -> List {
+fn available_calls(calls: &[&Call], classes: &[usize]) -> List {
     let mut list = List::new(&Vec::from_iter(calls.iter().map(|call| (call.began(), call.span.return_index))));
     let mut last_of_class = BTreeMap::new();
     for call in (0..calls.len()).filter(|call| !calls[*call].is_done()) {
-        if let Some(earlier) = last_of_class.insert(object.class(call), call) {
+        if let Some(earlier) = last_of_class.insert(classes[call], call) {
             list.queue(earlier, call);
         }
     }
     list
 }
 
-/// Numbers values in the order in which they are first seen, as [`Object::class`] needs them.
+/// Returns the equivalence class of each call. Calls with equal `steps` have the same effect and the same response.
+pub fn classes(steps: &[impl Ord]) -> Vec<usize> {
+    let mut classes = BTreeMap::new();
+    steps.iter().map(|step| number(&mut classes, step)).collect()
+}
+
+/// Numbers values in the order in which they are first seen.
 pub fn number<T: Ord>(numbers: &mut BTreeMap<T, usize>, value: T) -> usize {
     let next = numbers.len();
     *numbers.entry(value).or_insert(next)
@@ -156,6 +161,7 @@ struct Choice {
 
 struct Search<'s> {
     calls: &'s [&'s Call<'s>],
+    classes: &'s [usize],
     object: &'s mut dyn Object,
     list: List,
     /// A random number for each call.
@@ -248,12 +254,12 @@ impl Search<'_> {
         let mut classes = BTreeSet::new();
         let mut choices = Vec::new();
         for &call in &pending {
-            if !self.object.is_observation(call) && classes.insert(self.object.class(call)) {
+            if !self.object.is_observation(call) && classes.insert(self.classes[call]) {
                 choices.push(Choice { call, detours });
             }
         }
         choices.sort_by_cached_key(|choice| self.object.usefulness(choice.call, &pending).is_none());
-        let unanswered = unanswered.into_iter().filter(|call| !classes.contains(&self.object.class(*call)));
+        let unanswered = unanswered.into_iter().filter(|call| !classes.contains(&self.classes[*call]));
         let mut ranked: Vec<_> = unanswered.map(|call| (self.object.usefulness(call, &pending), call)).collect();
         ranked.sort_unstable_by_key(|(rank, call)| (rank.is_none(), *rank, *call));
         for (rank, call) in ranked {

@@ -13,7 +13,7 @@ use crate::{
     linear::Budget,
     models::{
         Call, Found,
-        order::{Order, number, search},
+        order::{Order, classes, number, search},
         sums::{Jump, Valued},
     },
 };
@@ -61,7 +61,7 @@ pub fn check(calls: &[Call], allows_negative: bool, budget: Budget) -> Result<Fo
         let why = format!("{} in account {}, but {}", jump.later.1, excerpt(account), jump.why("transfers"));
         return Ok(violation(kind, &why, jump.later.0, Some(jump.earlier.0), calls));
     }
-    let wrong = match search(&judged, &mut Bank::new(steps, allows_negative), budget) {
+    let wrong = match search(&judged, &classes(&steps), &mut Bank::new(steps, allows_negative), budget) {
         Order::Found => return Ok(Found::Valid),
         Order::Spent(spent) => return Ok(Found::Undecided(format!("the search for an order ran out of {spent}"))),
         Order::Impossible(wrong) => judged[wrong],

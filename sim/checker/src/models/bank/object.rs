@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::models::order::{Object, hash, number};
+use crate::models::order::{Object, hash};
 
 /// The nonzero balances, by account number.
 pub type Money = BTreeMap<usize, i128>;
@@ -17,9 +17,9 @@ pub enum Step {
     Transfer { from: usize, to: usize, amount: i128 },
 }
 
+#[derive(Default)]
 pub struct Bank {
     steps: Vec<Step>,
-    classes: Vec<usize>,
     allows_negative: bool,
     balances: Money,
     /// The first read that is placed, and the relative balances that it replaced.
@@ -32,17 +32,7 @@ pub struct Bank {
 
 impl Bank {
     pub fn new(steps: Vec<Step>, allows_negative: bool) -> Self {
-        let mut classes = BTreeMap::new();
-        let classes = steps.iter().map(|step| number(&mut classes, step)).collect();
-        Self {
-            steps,
-            classes,
-            allows_negative,
-            balances: Money::new(),
-            anchor: None,
-            lowest: Vec::new(),
-            fingerprints: Vec::new(),
-        }
+        Self { steps, allows_negative, ..Self::default() }
     }
 
     /// Places `read` as the first read. Returns false if the transfers before it would then have overdrawn an account.
@@ -123,10 +113,6 @@ impl Object for Bank {
 
     fn is_observation(&self, call: usize) -> bool {
         self.anchor.is_some() && matches!(self.steps[call], Step::Read(_))
-    }
-
-    fn class(&self, call: usize) -> usize {
-        self.classes[call]
     }
 
     /// A transfer is useful if it leaves exactly the balances of a pending read.

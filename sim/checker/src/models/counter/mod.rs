@@ -4,9 +4,10 @@
 mod object;
 mod subsets;
 
+use self::object::{Counter, Step};
 use super::{
     Call, Found,
-    order::{Order, search},
+    order::{Order, classes, search},
     sums::{Jump, Sums, Valued},
 };
 use crate::{edn::Edn, history::HistoryError, linear::Budget, timeline::Bar};
@@ -83,7 +84,8 @@ fn linearize(adds: &[Valued], reads: &[Valued], initial: i128, budget: Budget) -
     let mut all = [adds, reads].concat();
     all.sort_by_key(|(call, _)| call.began());
     let calls: Vec<&Call> = all.iter().map(|(call, _)| *call).collect();
-    match search(&calls, &mut object::Counter::new(&all, initial), budget) {
+    let steps: Vec<Step> = all.iter().map(|&(call, number)| Step { is_read: call.is_read(), number }).collect();
+    match search(&calls, &classes(&steps), &mut Counter::new(steps, initial), budget) {
         Order::Found => Found::Valid,
         Order::Impossible(wrong) => {
             let earlier = reads.iter().rev().filter(|(read, _)| read.ended() < calls[wrong].ended());

@@ -1,11 +1,6 @@
 //! The sequential model of a counter, for the linearizability search.
 
-use std::collections::BTreeMap;
-
-use crate::models::{
-    order::{Object, number},
-    sums::Valued,
-};
+use crate::models::order::Object;
 
 pub struct Counter {
     steps: Vec<Step>,
@@ -14,21 +9,16 @@ pub struct Counter {
     can_rise: bool,
 }
 
-struct Step {
-    is_read: bool,
+/// The effect of a call.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct Step {
+    pub is_read: bool,
     /// The value of a read, or the amount of an add.
-    number: i128,
-    class: usize,
+    pub number: i128,
 }
 
 impl Counter {
-    pub fn new(calls: &[Valued], initial: i128) -> Self {
-        let mut classes = BTreeMap::new();
-        let mut steps = Vec::new();
-        for &(call, value) in calls {
-            let is_read = call.is_read();
-            steps.push(Step { is_read, number: value, class: number(&mut classes, (is_read, value)) });
-        }
+    pub fn new(steps: Vec<Step>, initial: i128) -> Self {
         let can_fall = steps.iter().any(|step| !step.is_read && step.number < 0);
         let can_rise = steps.iter().any(|step| !step.is_read && step.number > 0);
         Self { steps, value: initial, can_fall, can_rise }
@@ -60,10 +50,6 @@ impl Object for Counter {
         self.steps[call].is_read
     }
 
-    fn class(&self, call: usize) -> usize {
-        self.steps[call].class
-    }
-
     /// Ranks an add by its remaining distance to a pending read's result, if it brings the value closer to one.
     fn usefulness(&self, call: usize, pending: &[usize]) -> Option<u128> {
         let next = self.value + self.steps[call].number;
@@ -73,7 +59,7 @@ impl Object for Counter {
     }
 
     fn is_hopeless(&self, call: usize) -> bool {
-        let Step { is_read, number, .. } = self.steps[call];
+        let Step { is_read, number } = self.steps[call];
         is_read && (number < self.value && !self.can_fall || number > self.value && !self.can_rise)
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     linear::Budget,
     models::{
         Call,
-        order::{Object, Order, hash, number, search},
+        order::{Object, Order, classes, hash, number, search},
     },
 };
 
@@ -54,14 +54,13 @@ pub fn order<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>, budget: Budget)
             exits.insert(*element, Exit { ended: usize::MAX, index: 0, began });
         }
     }
-    let mut classes = BTreeMap::new();
-    let classes = steps.iter().map(|step| number(&mut classes, step)).collect();
+    let classes = classes(&steps);
     let mut waiting = BTreeMap::new();
     for exit in exits.values().filter(|exit| exit.ended < usize::MAX) {
         *waiting.entry((exit.ended, exit.index)).or_default() += 1;
     }
-    let mut queue = Fifo { steps, classes, exits, waiting, entered: Vec::new(), hashes: vec![0], heads: vec![0] };
-    Ok(search(&judged, &mut queue, budget))
+    let mut queue = Fifo { steps, exits, waiting, entered: Vec::new(), hashes: vec![0], heads: vec![0] };
+    Ok(search(&judged, &classes, &mut queue, budget))
 }
 
 /// The effect of a call. Elements are numbered.
@@ -91,7 +90,6 @@ struct Exit {
 
 struct Fifo {
     steps: Vec<Step>,
-    classes: Vec<usize>,
     /// The exits of the elements that were enqueued exactly once, and of those that were never returned.
     exits: BTreeMap<usize, Exit>,
     /// The number of elements not yet enqueued, grouped by the `ended` and `index` of their exit.
@@ -172,10 +170,6 @@ impl Object for Fifo {
 
     fn is_observation(&self, call: usize) -> bool {
         matches!(&self.steps[call], Step::Take { taken, .. } if taken.is_empty())
-    }
-
-    fn class(&self, call: usize) -> usize {
-        self.classes[call]
     }
 
     /// Ranks all calls equally, because [`Self::apply`] already rejects most calls that cannot help.
