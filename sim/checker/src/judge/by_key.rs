@@ -132,8 +132,10 @@ impl<'c> Case<'c> {
             Model::Set | Model::SetFull if linearizable => set::check(calls, set::Reads::Linearizable, stale),
             Model::Set => set::check(calls, set::Reads::Last, stale),
             Model::SetFull => set::check(calls, set::Reads::All, stale),
-            Model::Bank if linearizable => bank::check_linearizable(calls, total, allow_negative_balances, self.budget),
-            Model::Bank => bank::check(calls, total, allow_negative_balances),
+            Model::Bank => match bank::check(calls, total, allow_negative_balances)? {
+                Found::Valid if linearizable => bank::check_linearizable(calls, allow_negative_balances, self.budget),
+                found => Ok(found),
+            },
             Model::UniqueIds => unique_ids::check(calls),
             Model::Queue if linearizable => queue::check_linearizable(calls, self.budget),
             Model::Queue => queue::check(calls),

@@ -5,11 +5,11 @@ mod object;
 
 use std::collections::BTreeSet;
 
+pub use self::linearizable::check as check_linearizable;
 use super::{Call, Found};
 use crate::{
     edn::{Edn, excerpt},
     history::HistoryError,
-    linear::Budget,
     timeline::Bar,
 };
 
@@ -76,19 +76,6 @@ pub fn check(calls: &[Call], total: Option<i128>, allows_negative: bool) -> Resu
         }
         _ => Found::Valid,
     })
-}
-
-/// Like [`check`], but also requires a linearization of the transfers that explains the balances in every read.
-pub fn check_linearizable(
-    calls: &[Call],
-    total: Option<i128>,
-    allows_negative: bool,
-    budget: Budget,
-) -> Result<Found, HistoryError> {
-    match check(calls, total, allows_negative)? {
-        Found::Valid => linearizable::check(calls, allows_negative, budget),
-        found => Ok(found),
-    }
 }
 
 /// Returns the total of the first read, which all other reads must match if no total is given.

@@ -9,18 +9,19 @@ use crate::{
     models::{Call, Found, order::Order},
 };
 
-/// Checks a queue in which the model's other checks found no violation. `otherwise` is their verdict.
-pub fn check<'c>(
-    calls: &'c [Call<'c>],
-    elements: &Elements<'c>,
-    otherwise: Found,
-    budget: Budget,
-) -> Result<Found, HistoryError> {
+/// Like [`super::check`], but passes the history only if a FIFO queue with exactly-once delivery could have produced
+/// it.
+pub fn check<'c>(calls: &'c [Call<'c>], budget: Budget) -> Result<Found, HistoryError> {
+    let at_least_once = super::check(calls)?;
+    if matches!(at_least_once, Found::Violation(_)) {
+        return Ok(at_least_once);
+    }
+    let elements = &super::elements(calls)?;
     if let Some(found) = duplicate(elements).or_else(|| missed(calls, elements)) {
         return Ok(found);
     }
-    if !matches!(otherwise, Found::Valid) {
-        return Ok(otherwise);
+    if !matches!(at_least_once, Found::Valid) {
+        return Ok(at_least_once);
     }
     Ok(match fifo::order(calls, elements, budget)? {
         Order::Found => Found::Valid,

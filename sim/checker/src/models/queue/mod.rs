@@ -11,11 +11,11 @@ mod linearizable;
 
 use std::collections::BTreeMap;
 
+pub use self::linearizable::check as check_linearizable;
 use super::{Call, Found};
 use crate::{
     edn::{Edn, counted},
     history::{HistoryError, Outcome},
-    linear::Budget,
     timeline::Bar,
 };
 
@@ -93,14 +93,6 @@ pub fn check<'c>(calls: &'c [Call<'c>]) -> Result<Found, HistoryError> {
     }
     let has_delivery = elements.values().any(|element| !element.deliveries.is_empty());
     Ok(if has_delivery { Found::Valid } else { Found::Undecided("no element came out of the queue".into()) })
-}
-
-/// Like [`check`], but passes the history only if a FIFO queue with exactly-once delivery could have produced it.
-pub fn check_linearizable<'c>(calls: &'c [Call<'c>], budget: Budget) -> Result<Found, HistoryError> {
-    match check(calls)? {
-        found @ Found::Violation(_) => Ok(found),
-        found => linearizable::check(calls, &elements(calls)?, found, budget),
-    }
 }
 
 fn elements<'c>(calls: &'c [Call<'c>]) -> Result<Elements<'c>, HistoryError> {
