@@ -17,7 +17,7 @@ use crate::{
 type State = BTreeMap<Value, Vec<Value>>;
 
 /// Implements the consistency models directly from their definitions, without a dependency graph.
-struct Oracle<'h> {
+pub struct Oracle<'h> {
     consistency: Consistency,
     /// The transactions that have committed so far.
     committed: Vec<&'h Transaction>,
@@ -41,7 +41,7 @@ fn apply(state: &mut State, operation: &Operation) {
 }
 
 impl<'h> Oracle<'h> {
-    fn allows(history: &'h History, consistency: Consistency) -> bool {
+    pub fn allows(history: &'h History, consistency: Consistency) -> bool {
         if consistency == Consistency::ReadUncommitted {
             return is_read_uncommitted(history);
         }
@@ -187,7 +187,7 @@ fn damage(history: &mut History, rng: &mut Rng) {
 }
 
 /// Generates a history of a correct store, and corrupts up to two of its reads.
-fn short_history(workload: Workload, seed: u64, transactions_max: usize) -> History {
+pub fn short_history(workload: Workload, seed: u64, transactions_max: usize) -> History {
     let mut rng = Rng::with_seed(seed);
     let mut history = Run {
         workload,
