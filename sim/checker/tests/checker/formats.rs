@@ -1,7 +1,7 @@
 //! Writes events in the format of each supported tool.
 
 /// A value in an event, independent of the format.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum V {
     Nil,
     Int(i64),

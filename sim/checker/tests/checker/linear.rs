@@ -3,16 +3,13 @@
 
 use std::path::Path;
 use std::time::Instant;
-use std::{
-    assert_matches,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{assert_matches, collections::BTreeMap};
 
 use fastrand::Rng;
 use matrixkv_checker::history::{Event, EventType, Function, Operation, Outcome, Value, operations};
 use matrixkv_checker::linear::{Budget, Format, History, Verdict, check, check_operations, explain, write_file};
 
-use crate::{explanations::assert_true_of, skipped::skipped};
+use crate::{brute_force::has_order, explanations::assert_true_of, skipped::skipped};
 
 /// The parameters of a simulated run. All clients use atomic registers, so the history is linearizable.
 #[derive(Clone, Copy)]
@@ -97,77 +94,44 @@ fn question(plan: Plan, process: u64, asked: usize, time: u64, rng: &mut Rng) ->
     Event { process, event_type: EventType::Invoke, f, key, value, time, node: Some(process % 4) }
 }
 
-fn act(event: &Event, registers: &mut BTreeMap<String, String>) -> (EventType, Value) {
-    let old = registers.get(&event.key).cloned();
-    let (new, answer) = match (event.f, &event.value) {
-        (Function::Get, _) => (old.clone(), (EventType::Ok, Value::Text(old))),
-        (Function::Append, Value::Text(tail)) => {
-            (Some(old.unwrap_or_default() + tail.as_deref().unwrap()), (EventType::Ok, event.value.clone()))
+/// Executes the request `event`, and returns its response.
+fn act(event: &Event, registers: &mut BTreeMap<String, Option<String>>) -> (EventType, Value) {
+    let content = registers.entry(event.key.clone()).or_default();
+    let Some(next) = apply(content, event.f, &event.value) else { return (EventType::Fail, Value::Text(None)) };
+    *content = next;
+    let returns_content = matches!(event.f, Function::Get | Function::Add);
+    (EventType::Ok, if returns_content { Value::Text(content.clone()) } else { event.value.clone() })
+}
+
+/// Returns the content of a register after an operation, or `None` if the operation fails.
+fn apply(content: &Option<String>, f: Function, value: &Value) -> Option<Option<String>> {
+    match (f, value) {
+        (Function::Get, _) => Some(content.clone()),
+        (Function::Append, Value::Text(Some(tail))) => Some(Some(content.clone().unwrap_or_default() + tail)),
+        (Function::Add, Value::Text(Some(amount)) | Value::Pair([Some(amount), _])) => {
+            let number: i64 = content.as_deref().map_or(Ok(0), str::parse).ok()?;
+            Some(Some((number + amount.parse::<i64>().ok()?).to_string()))
         }
-        (Function::Add, Value::Text(number)) => match plus(&old, number.as_deref().unwrap()) {
-            Some(sum) => (Some(sum.clone()), (EventType::Ok, Value::Text(Some(sum)))),
-            None => (old, (EventType::Fail, Value::Text(None))),
-        },
-        (Function::Cas, Value::Pair([expected, new])) if *expected == old => {
-            (new.clone(), (EventType::Ok, event.value.clone()))
-        }
-        (Function::Cas, _) => (old, (EventType::Fail, Value::Text(None))),
-        (_, Value::Text(new)) => (new.clone(), (EventType::Ok, event.value.clone())),
-        (_, Value::Pair(_)) => unreachable!("only cas has a pair"),
-    };
-    match new {
-        Some(new) => _ = registers.insert(event.key.clone(), new),
-        None => _ = registers.remove(&event.key),
+        (_, Value::Pair([expected, new])) => (expected == content).then(|| new.clone()),
+        (_, Value::Text(new)) => Some(new.clone()),
     }
-    answer
 }
 
-fn plus(content: &Option<String>, number: &str) -> Option<String> {
-    let content: i64 = content.as_deref().map_or(Ok(0), str::parse).ok()?;
-    Some((content + number.parse::<i64>().ok()?).to_string())
-}
-
-/// Whether a valid order exists, by trying all orders; memoized on the remaining operations and the register's value.
+/// Whether a valid order exists, by trying all orders.
 fn brute_force(operations: &[Operation]) -> bool {
     let mut keys: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| operation.outcome != Outcome::Failed) {
         keys.entry(&operation.key).or_default().push(operation);
     }
-    keys.into_values().all(|left| any_order(left, None, &mut BTreeSet::new()))
-}
-
-type Tried = BTreeSet<(Vec<usize>, Option<String>)>;
-
-fn any_order(left: Vec<&Operation>, content: Option<String>, tried: &mut Tried) -> bool {
-    if left.iter().all(|operation| operation.outcome == Outcome::Unknown) {
-        return true;
-    }
-    let names = left.iter().map(|operation| operation.invoke_index).collect();
-    if !tried.insert((names, content.clone())) {
-        return false;
-    }
-    (0..left.len()).any(|place| {
-        let mut rest = left.clone();
-        let next = rest.remove(place);
-        let comes_first = |other: &&Operation| other.return_index.is_some_and(|answer| answer < next.invoke_index);
-        if rest.iter().any(comes_first) {
-            return false;
-        }
-        let found = |expected: &Option<String>| *expected == content;
-        let content = match (next.f, &next.value) {
-            (Function::Get, _) if next.outcome == Outcome::Unknown => content.clone(),
-            (Function::Get, Value::Text(read)) if found(read) => content.clone(),
-            (Function::Set | Function::Delete, Value::Text(new)) => new.clone(),
-            (Function::Append, Value::Text(Some(tail))) => Some(content.clone().unwrap_or_default() + tail),
-            (Function::Add, Value::Text(Some(number))) if plus(&content, number).is_some() => plus(&content, number),
-            (Function::Add, Value::Pair([Some(number), sum])) if sum.is_some() && plus(&content, number) == *sum => {
-                sum.clone()
+    let next = |content: &Option<String>, one: &&Operation| {
+        apply(content, one.f, &one.value).filter(|next| match (one.f, &one.value, one.outcome) {
+            (Function::Get, Value::Text(found), Outcome::Done) | (Function::Add, Value::Pair([_, found]), _) => {
+                found == next
             }
-            (Function::Cas, Value::Pair([expected, new])) if found(expected) => new.clone(),
-            _ => return false,
-        };
-        any_order(rest, content, tried)
-    })
+            _ => true,
+        })
+    };
+    keys.values().all(|of_key| has_order(of_key, |one| (one.invoke_index, one.return_index), None, next))
 }
 
 /// Changes the result of one read or add. Returns whether the history changed.

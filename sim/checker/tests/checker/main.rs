@@ -1,5 +1,6 @@
 //! Tests the checker through its public API.
 
+mod brute_force;
 mod explanations;
 mod files;
 mod formats;

@@ -6,6 +6,7 @@ use fastrand::Rng;
 use matrixkv_checker::judge::{Model, Options, Status, check_text};
 
 use crate::{
+    brute_force,
     formats::{Event, FORMATS, Format, V, on_two_keys, write},
     store::{Plan, history},
 };
@@ -96,18 +97,19 @@ fn calls(events: &[Event]) -> Vec<Call> {
 }
 
 /// Returns whether `calls` are linearizable, by trying every order.
-fn has_order(calls: &[Call], registers: &BTreeMap<i64, V>) -> bool {
-    let Some(first_end) = calls.iter().filter_map(|call| call.1).min() else { return true };
-    (0..calls.len()).filter(|at| calls[*at].0 < first_end).any(|at| {
-        let (mut rest, mut registers) = (calls.to_vec(), registers.clone());
-        let fits = rest.remove(at).2.into_iter().all(|(is_write, key, value)| {
-            if is_write {
-                registers.insert(key, value.clone());
+fn has_order(calls: &[Call]) -> bool {
+    let apply = |registers: &BTreeMap<i64, V>, (_, _, steps): &Call| {
+        let mut registers = registers.clone();
+        for (is_write, key, value) in steps {
+            if *is_write {
+                registers.insert(*key, value.clone());
+            } else if registers.get(key).unwrap_or(&V::Nil) != value {
+                return None;
             }
-            *registers.get(&key).unwrap_or(&V::Nil) == value
-        });
-        fits && has_order(&rest, &registers)
-    })
+        }
+        Some(registers)
+    };
+    brute_force::has_order(calls, |call| (call.0, call.1), BTreeMap::new(), apply)
 }
 
 /// Changes the outcome of an operation, or the value of a read.
@@ -137,7 +139,7 @@ fn mutexes_and_multi_registers_agree_with_brute_force() {
             let text = write(&events, Format::Text);
             let report = check_text("history", &text, &Options::default());
             if events.iter().any(|event| event.kind == "ok") {
-                let is_valid = has_order(&calls(&events), &BTreeMap::new());
+                let is_valid = has_order(&calls(&events));
                 let expected = if is_valid { Status::Valid } else { Status::Violation };
                 assert_eq!(report.status, expected, "seed {seed}: {}\n{text}", report.text);
                 counts[usize::from(is_valid)] += 1;
@@ -150,7 +152,7 @@ fn mutexes_and_multi_registers_agree_with_brute_force() {
                     let end = until_then.iter().find(|call| Some(call.0) == began).unwrap().1;
                     until_then.retain(|call| Some(call.0) < end);
                     until_then.iter_mut().for_each(|call| call.1 = call.1.filter(|ended| Some(*ended) <= end));
-                    assert!(!has_order(&until_then, &BTreeMap::new()), "seed {seed}: {}\n{text}", report.text);
+                    assert!(!has_order(&until_then), "seed {seed}: {}\n{text}", report.text);
                 }
             }
         }

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use fastrand::Rng;
 use matrixkv_checker::judge::{Model, Options, Report, Status, check_text};
 
+use crate::brute_force;
+
 /// The balances of a bank before its first transfer.
 const BALANCES: [i64; 3] = [2, 1, 0];
 
@@ -160,32 +162,29 @@ fn text(model: Model, calls: &[Call]) -> String {
 
 /// Returns whether `calls` are linearizable, by trying every order. A queue may deliver its elements in any order.
 fn has_order(model: Model, calls: &[Call]) -> bool {
-    fn from(model: Model, state: &[i64], left: &[&Call]) -> bool {
-        let sorted = |values: &[i64]| {
-            let mut values = values.to_vec();
-            if model == Model::Queue {
-                values.sort_unstable();
-            }
-            values
-        };
-        let is_next = |at: &usize| !left.iter().any(|other| other.precedes(left[*at]));
-        left.iter().all(|call| !call.is_done())
-            || (0..left.len()).filter(is_next).any(|at| {
-                let rest = [&left[..at], &left[at + 1..]].concat();
-                results(model, state, left[at]).into_iter().any(|(answer, next)| {
-                    (!left[at].is_done() || sorted(&answer) == sorted(&left[at].answer)) && from(model, &next, &rest)
-                })
-            })
-    }
+    let sorted = |values: &[i64]| {
+        let mut values = values.to_vec();
+        if model == Model::Queue {
+            values.sort_unstable();
+        }
+        values
+    };
+    let apply = |state: &Vec<i64>, call: &&Call| {
+        let mut results = results(model, state, call);
+        results.retain(|(answer, _)| !call.is_done() || sorted(answer) == sorted(&call.answer));
+        results.into_iter().map(|(_, next)| next)
+    };
+    let span = |call: &&Call| (call.began as usize, call.is_done().then_some(call.ended as usize));
     let left: Vec<&Call> = calls.iter().filter(|call| call.outcome != "fail").collect();
+    let from = |state| brute_force::has_order(&left, span, state, apply);
     match model {
         Model::UniqueIds => {
             let ids: Vec<_> = calls.iter().filter(|call| call.is_done()).map(|call| &call.answer).collect();
             BTreeSet::from_iter(&ids).len() == ids.len()
         }
         // The history does not record the opening balances, so try them all.
-        Model::Bank => (0..=3).any(|a| (0..=3 - a).any(|b| from(model, &[a, b, 3 - a - b], &left))),
-        _ => from(model, &first_state(model), &left),
+        Model::Bank => (0..=3).any(|a| (0..=3 - a).any(|b| from(vec![a, b, 3 - a - b]))),
+        _ => from(first_state(model)),
     }
 }
 
