@@ -663,14 +663,18 @@ fn a_cas_whose_condition_was_false_has_worked() {
     }
 }
 
-/// Builds the `history.edn` of `steps`, with the log of client 0 before that of client 1. `time` maps an event's number
-/// to its timestamp.
-fn joined(steps: &str, time: fn(usize) -> String) -> String {
+/// Builds the events of `steps` as lines of `history.edn`. `time` maps an event's number to its timestamp.
+fn timed(steps: &str, time: impl Fn(usize) -> String) -> Vec<String> {
     let event = |(number, line): (usize, &str)| {
         let [process, kind, f, value] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         format!("{{:process {process}, :type {kind}, :f {f}, :value {value}, :time {}}}\n", time(number))
     };
-    let mut events: Vec<_> = history(steps).lines().enumerate().map(event).collect();
+    history(steps).lines().enumerate().map(event).collect()
+}
+
+/// Builds the `history.edn` of `steps`, with the log of client 0 before that of client 1.
+fn joined(steps: &str, time: fn(usize) -> String) -> String {
+    let mut events = timed(steps, time);
     events.sort_by_key(|event| event.starts_with("{:process 1"));
     events.concat()
 }
@@ -748,14 +752,8 @@ fn joined_logs_with_one_process_number_hide_no_stale_read() {
 #[test]
 fn clients_that_take_turns_are_one_log_although_its_clock_is_set_back() {
     let steps = "0 :write 1 | 1 :read nil > 1 | 0 :write 2 | 1 :read nil > 2 | 0 :write 3 | 1 :read nil > 3";
-    let set_back_at = |steps: &str, step: usize| {
-        let event = |(number, line): (usize, &str)| {
-            let [process, kind, f, value] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
-            let time = if number < step { 100 + number } else { number };
-            format!("{{:process {process}, :type {kind}, :f {f}, :value {value}, :time {time}}}\n")
-        };
-        history(steps).lines().enumerate().map(event).collect::<String>()
-    };
+    let set_back_at =
+        |steps: &str, step: usize| timed(steps, |n| if n < step { 100 + n } else { n }.to_string()).concat();
     for step in [4, 5, 6, 7, 8, 9, 11] {
         assert_text(&set_back_at(steps, step), Valid, "time goes back");
     }
