@@ -108,7 +108,7 @@ async fn course(
     for variable in ["MATRIXKV_CA", "MATRIXKV_CERT", "MATRIXKV_KEY", "MATRIXKV_TOKEN"] {
         process.env_remove(variable);
     }
-    process.env("MATRIXKV_CHAOS", control::open(cluster, orders).await?);
+    process.env("MATRIXKV_CHAOS", control::open(orders).await?);
     let named = |error| format!("cannot run {}: {error}", command[0].display());
     let mut child = process.spawn().map_err(named)?;
     let signal = tokio::select! {

@@ -1,8 +1,6 @@
 //! The HTTP endpoint through which a user's command injects and heals faults. See docs/testing/your-program.md.
 
-#![allow(clippy::disallowed_methods, reason = "real sockets at the edge")]
-
-use std::{convert::Infallible, time::Duration};
+use std::convert::Infallible;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
@@ -10,32 +8,22 @@ use hyper::{Request, Response, body::Incoming, server::conn::http1, service::ser
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 
-use super::{cluster::ProcessCluster, front};
-use crate::{cluster::Cluster, orders::Orders};
+use super::{cluster::ProcessCluster, listener};
+use crate::orders::Orders;
 
 /// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 16 << 10;
-
-/// Delay before accepting again after an accept error.
-const AGAIN: Duration = Duration::from_millis(10);
 
 /// An HTTP error status and its message.
 type Refusal = (u16, String);
 
 /// Starts the server, and returns its `host:port`.
-pub async fn open(cluster: &ProcessCluster, orders: Orders<ProcessCluster>) -> Result<String, String> {
-    let (listener, address) = front::listen().await?;
-    let serving = cluster.clone();
-    cluster.run(async move {
-        loop {
-            let Ok((stream, _)) = listener.accept().await else {
-                serving.sleep(AGAIN).await;
-                continue;
-            };
-            let orders = orders.clone();
-            let service = service_fn(move |request| answer(orders.clone(), request));
-            drop(tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service)));
-        }
+pub async fn open(orders: Orders<ProcessCluster>) -> Result<String, String> {
+    let (listener, address) = listener::bind_free_port().await?;
+    listener::serve(listener, move |stream, _| {
+        let orders = orders.clone();
+        let service = service_fn(move |request| answer(orders.clone(), request));
+        http1::Builder::new().serve_connection(TokioIo::new(stream), service)
     });
     Ok(address)
 }

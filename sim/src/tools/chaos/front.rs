@@ -19,6 +19,7 @@ use tokio::{
 
 use super::{
     cluster::ProcessCluster,
+    listener,
     places::Places,
     request::{Protocol, Request},
     traffic::Traffic,
@@ -37,13 +38,6 @@ const CHUNK_BYTES: usize = 16 << 10;
 
 /// The address that a node binds for Redis and etcd clients, because its proxy takes the usual one.
 const BEHIND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
-
-/// Binds a free loopback port, and returns the listener and its `host:port`.
-pub async fn listen() -> Result<(TcpListener, String), String> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
-    let with_address = listener.and_then(|listener| listener.local_addr().map(|own| (listener, own.to_string())));
-    with_address.map_err(|error| format!("cannot listen on {}: {error}", Ipv4Addr::LOCALHOST))
-}
 
 /// The client-facing proxies of a cluster.
 pub struct Front {
@@ -74,7 +68,7 @@ impl Front {
     /// Opens a proxy for the HTTP port of `node`, and returns its address. Clients cannot learn an address that
     /// bypasses it, because no response contains an HTTP address: a route hint has only a store id.
     pub async fn open_http(&self, node: usize) -> Result<String, String> {
-        let (listener, own) = listen().await?;
+        let (listener, own) = listener::bind_free_port().await?;
         self.serve(listener, node, Protocol::Http, self.cluster.http_address(node));
         Ok(own)
     }
@@ -124,16 +118,7 @@ impl Front {
     fn serve(&self, listener: TcpListener, node: usize, protocol: Protocol, address: String) {
         let mut rng = seeded_rng(self.cluster.seed(), &address);
         let proxy = Proxy { cluster: self.cluster.clone(), traffic: self.traffic.clone(), node, protocol, address };
-        self.cluster.run(async move {
-            loop {
-                let Ok((client, _)) = listener.accept().await else {
-                    proxy.cluster.sleep(GLANCE).await;
-                    continue;
-                };
-                // Ignore errors: the client sees them as a closed connection.
-                drop(tokio::spawn(carry(proxy.clone(), client, rng.fork())));
-            }
-        });
+        listener::serve(listener, move |client, _| carry(proxy.clone(), client, rng.fork()));
     }
 }
 

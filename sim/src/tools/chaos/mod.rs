@@ -16,6 +16,7 @@ mod dialler;
 mod foreign;
 mod front;
 mod leaders;
+mod listener;
 mod mirror;
 mod nemesis;
 mod places;

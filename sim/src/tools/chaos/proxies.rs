@@ -29,7 +29,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use super::{cluster::ProcessCluster, dialler};
+use super::{cluster::ProcessCluster, dialler, listener};
 use crate::{cluster::Cluster, record::lock};
 
 /// How long a connection survives a cut. MatrixKV tells the kernel to wait this long for an acknowledgement.
@@ -37,9 +37,6 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long a new connection waits for a cut to be mended.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The pause after a connection could not be accepted.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Name of the counter of connections that were traced to another node, and so are subject to cuts and delays.
 const CONNECTIONS: &str = "connections between nodes";
@@ -129,7 +126,8 @@ pub fn saw_a_node(cluster: &ProcessCluster) -> bool {
 pub async fn open(cluster: &ProcessCluster, node: usize, proxy_port: u16, node_port: u16) -> Result<(), String> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, proxy_port)).await;
     let listener = listener.map_err(|error| format!("cannot listen on port {proxy_port}: {error}"))?;
-    cluster.run(serve(Proxy { cluster: cluster.clone(), node, proxy_port, node_port }, listener));
+    let proxy = Proxy { cluster: cluster.clone(), node, proxy_port, node_port };
+    listener::serve(listener, move |stream, source_port| admit(proxy.clone(), stream, source_port));
     Ok(())
 }
 
@@ -140,16 +138,6 @@ struct Proxy {
     node: usize,
     proxy_port: u16,
     node_port: u16,
-}
-
-async fn serve(proxy: Proxy, listener: TcpListener) {
-    loop {
-        let Ok((stream, address)) = listener.accept().await else {
-            proxy.cluster.sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
-        drop(tokio::spawn(admit(proxy.clone(), stream, address.port())));
-    }
 }
 
 /// Connects `stream`, which comes from `source_port`, to the node. Returns `None`, and thereby closes the stream, if
