@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use matrixkv::client::Keys;
 use rustix::process::Signal;
 
 use super::{GLANCE, ProcessCluster, lock};
@@ -25,11 +26,18 @@ const STOPPING_MAX: Duration = Duration::from_secs(15);
 
 impl Breakable for ProcessCluster {
     async fn resolve(&self, target: Target) -> Option<usize> {
-        self.resolve(target).await
+        match target {
+            Target::Node(node) => Some(node),
+            Target::Leader(group) => {
+                let leaders = self.leaders(|_| true).await;
+                leaders.get(group.checked_rem(leaders.len() as u64)? as usize).copied()
+            }
+            Target::ProphetLeader => self.prophet_leader().await,
+        }
     }
 
     async fn leader_of(&self, key: &str) -> Option<usize> {
-        self.leader_of(key).await
+        self.leaders(|range| Keys::range(&range.start, &range.end).contains(key)).await.pop()
     }
 
     fn change_client_links(&self, change: impl FnOnce(&mut ClientLinks)) -> bool {
