@@ -15,7 +15,7 @@ mod template;
 use std::{
     path::Path,
     process::Stdio,
-    sync::{Mutex, MutexGuard},
+    sync::{Mutex, OnceLock},
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -37,16 +37,10 @@ pub struct ForeignStore {
     run: String,
     /// A number appended to every key of the run.
     key_suffix: u128,
-    notes: Mutex<Notes>,
-}
-
-/// Errors that the clients have reported.
-#[derive(Default)]
-struct Notes {
-    /// The first invalid response.
-    nonsense: Option<String>,
+    /// The first invalid response that a client has reported.
+    nonsense: OnceLock<String>,
     /// The reason for the most recent failed operation.
-    excuse: Option<String>,
+    excuse: Mutex<Option<String>>,
 }
 
 impl ForeignStore {
@@ -54,7 +48,7 @@ impl ForeignStore {
     pub fn new(file: TargetFile, folder: &Path) -> Self {
         let run = format!("{} in {}", std::process::id(), folder.display());
         let key_suffix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        ForeignStore { file, run, key_suffix, notes: Mutex::default() }
+        ForeignStore { file, run, key_suffix, nonsense: OnceLock::new(), excuse: Mutex::default() }
     }
 
     /// Returns the name under which the history's `key` is stored, which is unique to this run. The checker assumes
@@ -77,27 +71,23 @@ impl ForeignStore {
         command
     }
 
-    fn notes(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     /// Records that a node sent an invalid response. Only the first one is kept.
     pub fn talks_nonsense(&self, what: String) {
-        self.notes().nonsense.get_or_insert(what);
+        self.nonsense.get_or_init(|| what);
     }
 
     /// Records why an operation failed.
     pub fn excuses_itself(&self, why: String) {
-        self.notes().excuse = Some(why);
+        *self.excuse.lock().expect("no holder panics") = Some(why);
     }
 
     /// Returns the first invalid response, if there was one.
     pub fn nonsense(&self) -> Option<String> {
-        self.notes().nonsense.clone()
+        self.nonsense.get().cloned()
     }
 
     /// Returns the reason for the most recent failed operation.
     pub fn excuse(&self) -> Option<String> {
-        self.notes().excuse.clone()
+        self.excuse.lock().expect("no holder panics").clone()
     }
 }
