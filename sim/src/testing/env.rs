@@ -156,23 +156,15 @@ impl Network for TestHost {
             let inner = self.inner.connect(address).await?;
             let node = address.strip_prefix("node").and_then(|rest| rest.split(':').next()?.parse().ok());
             let conversation = self.shared.transcript.connection(self.machine, node);
-            let tap =
-                Tap { shared: self.shared.clone(), conversation, rng: self.rng(), is_asked: false, is_broken: false };
-            Ok(Box::new(TestStream { inner, tap }) as _)
+            let (shared, rng) = (self.shared.clone(), self.rng());
+            Ok(Box::new(TestStream { inner, shared, conversation, rng, is_asked: false, is_broken: false }) as _)
         })
     }
 }
 
-/// A connection that the user's program has opened.
+/// A connection that the user's program has opened. It records its traffic, and decides which responses are lost.
 struct TestStream {
     inner: Box<dyn ByteStream>,
-    tap: Tap,
-}
-
-impl ByteStream for TestStream {}
-
-/// Records the traffic on one of the program's connections, and decides which responses are lost.
-struct Tap {
     shared: Arc<Shared>,
     conversation: Conversation,
     rng: Rng,
@@ -181,10 +173,11 @@ struct Tap {
     is_broken: bool,
 }
 
-impl Tap {
-    fn note_request(&mut self, bytes: &[u8]) {
-        self.is_asked = true;
-        self.conversation.sent(self.shared.world.now(), bytes);
+impl ByteStream for TestStream {}
+
+impl TestStream {
+    fn check(&self) -> io::Result<()> {
+        if self.is_broken { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) }
     }
 
     /// Records received bytes. At the start of a response, decides whether to break the connection instead.
@@ -197,7 +190,7 @@ impl Tap {
     }
 }
 
-impl Drop for Tap {
+impl Drop for TestStream {
     fn drop(&mut self) {
         // A stream may be dropped after the run, when the simulated clock no longer exists.
         if crate::env::now().is_some() {
@@ -206,18 +199,12 @@ impl Drop for Tap {
     }
 }
 
-impl TestStream {
-    fn check(&self) -> io::Result<()> {
-        if self.tap.is_broken { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) }
-    }
-}
-
 impl AsyncRead for TestStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check()?;
         let before = out.filled().len();
         ready!(Pin::new(&mut self.inner).poll_read(cx, out))?;
-        self.tap.note_answer(&out.filled()[before..]);
+        self.note_answer(&out.filled()[before..]);
         Poll::Ready(self.check().inspect_err(|_| out.set_filled(before)))
     }
 }
@@ -226,7 +213,9 @@ impl AsyncWrite for TestStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.check()?;
         let written = ready!(Pin::new(&mut self.inner).poll_write(cx, bytes))?;
-        self.tap.note_request(&bytes[..written]);
+        self.is_asked = true;
+        let now = self.shared.world.now();
+        self.conversation.sent(now, &bytes[..written]);
         Poll::Ready(Ok(written))
     }
 
