@@ -8,7 +8,7 @@ use super::env::{Shared, TestEnv};
 use crate::{orders::Orders, world::World};
 
 /// The polling interval while waiting for a machine's program to return.
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One run of a test, as one of its machines sees it. Cheap to clone.
 #[derive(Clone)]
@@ -160,7 +160,7 @@ impl Machine {
     /// Waits until the machine's program has returned.
     pub async fn join(&self) {
         while !self.world.is_machine_done(self.number) {
-            madsim::time::sleep(GLANCE).await;
+            madsim::time::sleep(POLL_INTERVAL).await;
         }
     }
 

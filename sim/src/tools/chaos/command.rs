@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::{
-    Finished, Options, cluster::ProcessCluster, control, front::Front, interruption, nemesis::Tasks,
+    Finished, Options, client_proxies::ClientProxies, cluster::ProcessCluster, control, interruption, nemesis::Tasks,
     places::nested_cargo, report, traffic::Traffic, warn, with_cluster,
 };
 use crate::{
@@ -62,8 +62,8 @@ pub fn plan_for_command(knobs: &Knobs, lasts: Duration, profile: Option<&Profile
 pub fn run_command(options: &Options, command: &[OsString]) -> Result<Finished, String> {
     let traffic = Arc::new(Mutex::new(Traffic::new(options.folder.join("dropped-answers.log"))));
     let (cluster, status) = with_cluster(options, warn, async |cluster| {
-        let front = Front::new(cluster, traffic.clone(), &options.folder)?;
-        course(cluster, options, command, &front).await
+        let proxies = ClientProxies::new(cluster, traffic.clone(), &options.folder)?;
+        course(cluster, options, command, &proxies).await
     })?;
     // A signal to the whole process group may kill the command before the run notices the interrupt.
     if let Some(status) = status.filter(|status| !status.success() && !interrupt::is_interrupted()) {
@@ -79,14 +79,14 @@ async fn course(
     cluster: &ProcessCluster,
     options: &Options,
     command: &[OsString],
-    front: &Front,
+    proxies: &ClientProxies,
 ) -> Result<Option<ExitStatus>, String> {
     let plan = &options.plan;
     let (mut nodes, mut redis, mut etcd) = (Vec::new(), Vec::new(), Vec::new());
     for node in 0..cluster.knobs().nodes {
-        nodes.push(front.open_http(node).await?);
-        redis.push(front.open_redis(node).await?);
-        etcd.push(front.open_etcd(node).await?);
+        nodes.push(proxies.open_http(node).await?);
+        redis.push(proxies.open_redis(node).await?);
+        etcd.push(proxies.open_etcd(node).await?);
     }
     cluster.begin_plan();
     cluster.begin().await?;

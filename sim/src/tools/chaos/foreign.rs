@@ -27,16 +27,16 @@ const LAST_READS_MAX: Duration = Duration::from_secs(15);
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// How often to poll the store and its disk.
-const GLANCE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the plan against `store`, and returns whether the store accepts writes afterwards. Aborts on an invalid
 /// response or a nearly full disk.
 pub async fn course(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<bool, String> {
     tokio::select! {
         biased;
-        why = nonsense(cluster, store) => Err(why),
+        why = invalid_response(cluster, store) => Err(why),
         why = full_disk(cluster, &options.folder) => Err(why),
-        harmed = harm(cluster, options, store) => harmed,
+        takes_writes = run_plan(cluster, options, store) => takes_writes,
     }
 }
 
@@ -52,7 +52,7 @@ pub fn demand_service(report: &Report, store: &ForeignStore, takes_writes: bool)
         },
     )?;
     if !takes_writes && report.verdict() != Verdict::Failed {
-        let last = store.excuse().unwrap_or_default();
+        let last = store.last_failure().unwrap_or_default();
         return Err(format!(
             "{} takes no writes although all faults are healed; the last failure: {last}",
             store.file.name
@@ -62,12 +62,12 @@ pub fn demand_service(report: &Report, store: &ForeignStore, takes_writes: bool)
 }
 
 /// Waits until a client receives an invalid response, and returns its description.
-async fn nonsense(cluster: &ProcessCluster, store: &ForeignStore) -> String {
+async fn invalid_response(cluster: &ProcessCluster, store: &ForeignStore) -> String {
     loop {
-        if let Some(answer) = store.nonsense() {
+        if let Some(answer) = store.invalid_response() {
             return answer;
         }
-        cluster.sleep(GLANCE).await;
+        cluster.sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -76,13 +76,13 @@ async fn full_disk(cluster: &ProcessCluster, folder: &Path) -> String {
     let available = || cluster.client_env(0).disk().space(folder).map_or(u64::MAX, |space| space.available_bytes);
     let least = FREE_BYTES_MIN.min(available() / 2);
     while available() >= least {
-        cluster.sleep(GLANCE).await;
+        cluster.sleep(POLL_INTERVAL).await;
     }
     format!("the disk of {} has filled up while the store ran: {} bytes are free", folder.display(), available())
 }
 
 /// Starts the nodes and runs the plan. Returns whether the store accepts writes afterwards.
-async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<bool, String> {
+async fn run_plan(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<bool, String> {
     let plan = &options.plan;
     cluster.begin().await?;
     wait_until_ready(cluster, store).await?;
@@ -96,7 +96,7 @@ async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore)
     }
     let until = cluster.now() + store.file.ready_within;
     let written = workload::keys::serve_all(cluster.clone(), options.knobs.prober(), vec![0], until).await;
-    store.nonsense().map_or(Ok(written.is_ok()), Err)
+    store.invalid_response().map_or(Ok(written.is_ok()), Err)
 }
 
 async fn wait_until_ready(cluster: &ProcessCluster, store: &ForeignStore) -> Result<(), String> {
@@ -114,9 +114,9 @@ async fn wait_until_ready(cluster: &ProcessCluster, store: &ForeignStore) -> Res
                     format!("answers no read within {} ({why})", show::time(limit))
                 };
                 let log = cluster.places().log(node);
-                return Err(format!("node{node} {what}; {} ends: {}", log.display(), cluster.last_words(node)));
+                return Err(format!("node{node} {what}; {} ends: {}", log.display(), cluster.last_log_line(node)));
             }
-            cluster.sleep(GLANCE).await;
+            cluster.sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
@@ -131,10 +131,11 @@ fn demand(least: usize, history: &[Event], store: &ForeignStore) -> Result<(), S
     if found.min(writes.len()) >= least {
         return Ok(());
     }
-    let excuse = store.excuse().map_or(String::new(), |excuse| format!("; the last failure: {excuse}"));
+    let last_failure =
+        store.last_failure().map_or(String::new(), |last_failure| format!("; the last failure: {last_failure}"));
     let writes = writes.len();
     Err(format!(
-        "only {writes} writes were done, and {found} reads found a value: too few to judge {}{excuse}",
+        "only {writes} writes were done, and {found} reads found a value: too few to judge {}{last_failure}",
         store.file.name
     ))
 }

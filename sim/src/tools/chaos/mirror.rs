@@ -36,7 +36,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The longest TTL of a key.
 const TTL_MAX: Duration = Duration::from_secs(1);
 /// Timeout for each of the final steps, which run without faults.
-const PATIENCE: Duration = Duration::from_secs(40);
+const STEP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The state shared by the mirroring and writing programs. Cheap to clone.
 #[derive(Clone)]
@@ -280,7 +280,7 @@ impl Programs {
 
     /// Retries `step` until it succeeds, and reports a violation on timeout.
     async fn demand<F: Future<Output = Result<(), String>>>(&self, step: impl Fn() -> F) {
-        if let Err(why) = retry(&self.cluster, self.cluster.now() + PATIENCE, RETRY_PAUSE, step).await {
+        if let Err(why) = retry(&self.cluster, self.cluster.now() + STEP_TIMEOUT, RETRY_PAUSE, step).await {
             self.fail(&why);
         }
     }

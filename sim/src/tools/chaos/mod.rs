@@ -9,12 +9,12 @@
 //! - an interrupted run is checked as far as it got, and does not pass;
 //! - every run ends, because each wait after the plan has a timeout.
 
+mod client_proxies;
 mod cluster;
 mod command;
 mod control;
 mod dialler;
 mod foreign;
-mod front;
 mod leaders;
 mod listener;
 mod mirror;
@@ -238,7 +238,7 @@ fn ended(cluster: &ProcessCluster, node: usize, how: &str) {
     if interrupt::is_interrupted() {
         return;
     }
-    let message = format!("node{node} ended by itself, {how}; its log ends: {}", cluster.last_words(node));
+    let message = format!("node{node} ended by itself, {how}; its log ends: {}", cluster.last_log_line(node));
     cluster.record().announce(&message);
     cluster.record().violation(Invariant::Stopped, cluster.now(), message);
 }

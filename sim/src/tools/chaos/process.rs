@@ -70,7 +70,7 @@ impl Process {
     }
 
     /// Returns whether the process has been started and not yet seen to exit.
-    pub fn is_there(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.child.is_some()
     }
 }

@@ -36,7 +36,7 @@ done
 "#;
 
 /// How long to wait for killed processes to exit.
-const PATIENCE: Duration = Duration::from_secs(15);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A shell process that briefly outlives this program to kill its leftover processes.
 pub struct Reaper {
@@ -65,6 +65,6 @@ impl Reaper {
     /// Kills all remaining processes, and waits until they exit.
     pub async fn finish(mut self) {
         drop(self.input);
-        let _ = within(&RealEnv::new().into_platform(), PATIENCE, self.child.wait()).await;
+        let _ = within(&RealEnv::new().into_platform(), EXIT_TIMEOUT, self.child.wait()).await;
     }
 }

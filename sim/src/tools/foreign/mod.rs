@@ -38,9 +38,9 @@ pub struct ForeignStore {
     /// A number appended to every key of the run.
     key_suffix: u128,
     /// The first invalid response that a client has reported.
-    nonsense: OnceLock<String>,
+    invalid_response: OnceLock<String>,
     /// The reason for the most recent failed operation.
-    excuse: Mutex<Option<String>>,
+    last_failure: Mutex<Option<String>>,
 }
 
 impl ForeignStore {
@@ -48,7 +48,7 @@ impl ForeignStore {
     pub fn new(file: TargetFile, folder: &Path) -> Self {
         let run = format!("{} in {}", std::process::id(), folder.display());
         let key_suffix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        ForeignStore { file, run, key_suffix, nonsense: OnceLock::new(), excuse: Mutex::default() }
+        ForeignStore { file, run, key_suffix, invalid_response: OnceLock::new(), last_failure: Mutex::default() }
     }
 
     /// Returns the name under which the history's `key` is stored, which is unique to this run. The checker assumes
@@ -73,21 +73,21 @@ impl ForeignStore {
 
     /// Records that a node sent an invalid response. Only the first one is kept.
     pub fn talks_nonsense(&self, what: String) {
-        self.nonsense.get_or_init(|| what);
+        self.invalid_response.get_or_init(|| what);
     }
 
     /// Records why an operation failed.
     pub fn excuses_itself(&self, why: String) {
-        *self.excuse.lock().expect("no holder panics") = Some(why);
+        *self.last_failure.lock().expect("no holder panics") = Some(why);
     }
 
     /// Returns the first invalid response, if there was one.
-    pub fn nonsense(&self) -> Option<String> {
-        self.nonsense.get().cloned()
+    pub fn invalid_response(&self) -> Option<String> {
+        self.invalid_response.get().cloned()
     }
 
     /// Returns the reason for the most recent failed operation.
-    pub fn excuse(&self) -> Option<String> {
-        self.excuse.lock().expect("no holder panics").clone()
+    pub fn last_failure(&self) -> Option<String> {
+        self.last_failure.lock().expect("no holder panics").clone()
     }
 }

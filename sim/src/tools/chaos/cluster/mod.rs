@@ -1,9 +1,9 @@
-//! Starts, stops and monitors the node processes of a run, and sends requests to them. [`harm`] injects faults into
+//! Starts, stops and monitors the node processes of a run, and sends requests to them. [`faults`] injects faults into
 //! them.
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
-mod harm;
+mod faults;
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, OnceLock},
@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// How often to poll for process exits.
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A cluster of real processes. Clones are cheap and share the same state.
 #[derive(Clone)]
@@ -110,7 +110,7 @@ impl ProcessCluster {
     /// Starts `node`, unless its process already exists or the run is over.
     pub fn start(&self, node: usize) {
         let mut nodes = lock(&self.0.nodes);
-        if nodes[node].is_there() || lock(&self.0.reaper).is_none() {
+        if nodes[node].exists() || lock(&self.0.reaper).is_none() {
             return;
         }
         let Inner { knobs, places, software, .. } = &*self.0;
@@ -146,7 +146,7 @@ impl ProcessCluster {
                     ended(self, node, &status.to_string());
                 }
             }
-            self.0.env.sleep(GLANCE).await;
+            self.0.env.sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -175,11 +175,11 @@ impl ProcessCluster {
     /// Returns whether `node` was started and has since exited.
     pub fn has_ended(&self, node: usize) -> bool {
         let node = &lock(&self.0.nodes)[node];
-        node.was_started && !node.is_there()
+        node.was_started && !node.exists()
     }
 
     /// Returns the last line of a node's log.
-    pub fn last_words(&self, node: usize) -> String {
+    pub fn last_log_line(&self, node: usize) -> String {
         let log = std::fs::read_to_string(self.0.places.log(node)).unwrap_or_default();
         log.lines().last().unwrap_or("nothing").to_owned()
     }
@@ -300,8 +300,8 @@ impl Cluster for ProcessCluster {
         async move { running.await.map_err(|error| format!("client {number} died: {error}")) }
     }
 
-    async fn send(&self, call: &Call, address: String, patience: Duration) -> Called {
-        call.exchange(&self.0.env, &address, patience).await
+    async fn send(&self, call: &Call, address: String, timeout: Duration) -> Called {
+        call.exchange(&self.0.env, &address, timeout).await
     }
 
     fn lost_a_folder(&self) -> bool {

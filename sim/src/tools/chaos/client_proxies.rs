@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// How often a connection checks whether it is still cut.
-const GLANCE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum number of bytes forwarded per read.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -40,7 +40,7 @@ const CHUNK_BYTES: usize = 16 << 10;
 const BEHIND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// The client-facing proxies of a cluster.
-pub struct Front {
+pub struct ClientProxies {
     cluster: ProcessCluster,
     traffic: Arc<Mutex<Traffic>>,
     /// Extra ports for the nodes to bind, on a system that lacks the address [`BEHIND`], such as macOS.
@@ -58,11 +58,11 @@ struct Proxy {
     address: String,
 }
 
-impl Front {
+impl ClientProxies {
     pub fn new(cluster: &ProcessCluster, traffic: Arc<Mutex<Traffic>>, folder: &Path) -> Result<Self, String> {
         let has_second_host = std::net::TcpListener::bind((BEHIND, 0)).is_ok();
         let spare = if has_second_host { None } else { Some(Places::find(cluster.knobs().nodes, folder)?) };
-        Ok(Front { cluster: cluster.clone(), traffic, spare })
+        Ok(ClientProxies { cluster: cluster.clone(), traffic, spare })
     }
 
     /// Opens a proxy for the HTTP port of `node`, and returns its address. Clients cannot learn an address that
@@ -184,6 +184,6 @@ async fn carry(proxy: Proxy, mut client: TcpStream, mut rng: Rng) -> io::Result<
 
 async fn wait_while_cut(cluster: &ProcessCluster) {
     while cluster.client_links().as_ref().is_some_and(|links| !links.cuts.is_empty()) {
-        cluster.sleep(GLANCE).await;
+        cluster.sleep(POLL_INTERVAL).await;
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use matrixkv::client::Keys;
 use rustix::process::Signal;
 
-use super::{GLANCE, ProcessCluster, lock};
+use super::{POLL_INTERVAL, ProcessCluster, lock};
 use crate::{
     chaos::places::{BIND_OFFSET, RAFT},
     check::Invariant,
@@ -56,22 +56,22 @@ impl Breakable for ProcessCluster {
     }
 
     async fn wait_until_gone(&self, node: usize) {
-        let patience = Instant::now() + STOPPING_MAX;
-        while lock(&self.0.nodes)[node].is_there() {
-            if Instant::now() > patience {
+        let deadline = Instant::now() + STOPPING_MAX;
+        while lock(&self.0.nodes)[node].exists() {
+            if Instant::now() > deadline {
                 let message = format!("node{node} still runs {} after it was asked to stop", show::time(STOPPING_MAX));
                 self.0.record.violation(Invariant::Stopped, self.now(), message);
                 lock(&self.0.nodes)[node].signal(Signal::KILL);
                 return;
             }
-            self.0.env.sleep(GLANCE).await;
+            self.0.env.sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn kill(&self, node: usize) -> bool {
         {
             let mut nodes = lock(&self.0.nodes);
-            if !nodes[node].is_there() || nodes[node].is_stopping {
+            if !nodes[node].exists() || nodes[node].is_stopping {
                 return false;
             }
             nodes[node].is_stopping = true;
