@@ -14,7 +14,7 @@ use std::{
     fmt::{self, Write as _},
 };
 
-pub use parse::{DEPTH_MAX, Fault, read, read_all, skip_blanks};
+pub use parse::{DEPTH_MAX, ParseError, read, read_all, skip_blanks};
 
 /// The maximum number of characters of a value that a message shows.
 const EXCERPT_CHARS: usize = 60;

@@ -11,7 +11,7 @@ pub const DEPTH_MAX: usize = 100;
 
 /// An error from parsing EDN.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum ParseError {
     /// The text ends before the value does.
     CutOff,
     /// The value is nested deeper than [`DEPTH_MAX`].
@@ -21,7 +21,7 @@ pub enum Fault {
 }
 
 /// Parses the first value of `text`, and returns it with the remaining text.
-pub fn read(text: &str) -> Result<(Edn<'_>, &str), Fault> {
+pub fn read(text: &str) -> Result<(Edn<'_>, &str), ParseError> {
     let mut reader = Reader { rest: text };
     Ok((reader.value(0)?, reader.rest))
 }
@@ -32,7 +32,7 @@ pub fn read_all(text: &str) -> Option<Edn<'_>> {
 }
 
 /// Skips leading whitespace, commas, comments and discarded values, and returns the rest of `text`.
-pub fn skip_blanks(text: &str) -> Result<&str, Fault> {
+pub fn skip_blanks(text: &str) -> Result<&str, ParseError> {
     let mut reader = Reader { rest: text };
     reader.skip_blanks(0)?;
     Ok(reader.rest)
@@ -47,8 +47,8 @@ struct Reader<'t> {
 }
 
 impl<'t> Reader<'t> {
-    fn wrong(&self, why: String) -> Fault {
-        Fault::Wrong(why, self.rest.len())
+    fn wrong(&self, why: String) -> ParseError {
+        ParseError::Wrong(why, self.rest.len())
     }
 
     fn take(&mut self, length: usize) -> &'t str {
@@ -61,7 +61,7 @@ impl<'t> Reader<'t> {
         self.rest.strip_prefix(start).map(|rest| self.rest = rest).is_some()
     }
 
-    fn skip_blanks(&mut self, depth: usize) -> Result<(), Fault> {
+    fn skip_blanks(&mut self, depth: usize) -> Result<(), ParseError> {
         loop {
             self.rest = self.rest.trim_start_matches(is_blank);
             if self.skip(";") {
@@ -75,12 +75,12 @@ impl<'t> Reader<'t> {
     }
 
     /// Parses the next value, which is nested `depth` levels deep.
-    fn value(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
+    fn value(&mut self, depth: usize) -> Result<Edn<'t>, ParseError> {
         if depth > DEPTH_MAX {
-            return Err(Fault::TooDeep);
+            return Err(ParseError::TooDeep);
         }
         self.skip_blanks(depth)?;
-        let first = self.rest.chars().next().ok_or(Fault::CutOff)?;
+        let first = self.rest.chars().next().ok_or(ParseError::CutOff)?;
         match first {
             '[' => self.elements("]", depth).map(Edn::Vector),
             '(' => self.elements(")", depth).map(Edn::Vector),
@@ -102,11 +102,15 @@ impl<'t> Reader<'t> {
         self.take(self.rest[start..].find(is_end).map_or(self.rest.len(), |end| start + end))
     }
 
-    fn bad_word(&self, word: &str, kind: &str) -> Fault {
-        if self.rest.trim().is_empty() { Fault::CutOff } else { self.wrong(format!("{} is no {kind}", excerpt(word))) }
+    fn bad_word(&self, word: &str, kind: &str) -> ParseError {
+        if self.rest.trim().is_empty() {
+            ParseError::CutOff
+        } else {
+            self.wrong(format!("{} is no {kind}", excerpt(word)))
+        }
     }
 
-    fn elements(&mut self, close: &str, depth: usize) -> Result<Vec<Edn<'t>>, Fault> {
+    fn elements(&mut self, close: &str, depth: usize) -> Result<Vec<Edn<'t>>, ParseError> {
         self.take(1);
         let mut all = Vec::new();
         loop {
@@ -118,7 +122,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    fn map(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
+    fn map(&mut self, depth: usize) -> Result<Edn<'t>, ParseError> {
         let mut all = self.elements("}", depth)?.into_iter();
         let mut fields = BTreeMap::new();
         while let Some(name) = all.next() {
@@ -131,7 +135,7 @@ impl<'t> Reader<'t> {
         Ok(Edn::Map(fields))
     }
 
-    fn set(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
+    fn set(&mut self, depth: usize) -> Result<Edn<'t>, ParseError> {
         let all = self.elements("}", depth)?;
         let count = all.len();
         let set = BTreeSet::from_iter(all);
@@ -139,11 +143,11 @@ impl<'t> Reader<'t> {
     }
 
     /// Consumes a quoted string and returns its contents, still escaped.
-    fn quoted(&mut self) -> Result<&'t str, Fault> {
+    fn quoted(&mut self) -> Result<&'t str, ParseError> {
         self.take(1);
         let mut end = 0;
         loop {
-            match self.rest.as_bytes().get(end).ok_or(Fault::CutOff)? {
+            match self.rest.as_bytes().get(end).ok_or(ParseError::CutOff)? {
                 b'"' => break,
                 b'\\' => end += 2,
                 _ => end += 1,
@@ -152,23 +156,23 @@ impl<'t> Reader<'t> {
         Ok(&self.take(end + 1)[..end])
     }
 
-    fn string(&mut self) -> Result<Edn<'t>, Fault> {
+    fn string(&mut self) -> Result<Edn<'t>, ParseError> {
         let text = self.quoted()?;
         token::unescape(text).map(Edn::Str).ok_or_else(|| self.wrong("a string has an unknown escape".into()))
     }
 
-    fn character(&mut self) -> Result<Edn<'t>, Fault> {
-        let first = self.rest.chars().nth(1).ok_or(Fault::CutOff)?;
+    fn character(&mut self) -> Result<Edn<'t>, ParseError> {
+        let first = self.rest.chars().nth(1).ok_or(ParseError::CutOff)?;
         let length = 1 + first.len_utf8();
         let word = if first.is_alphanumeric() { self.word(length) } else { self.take(length) };
         token::character(&word[1..]).map(Edn::Char).ok_or_else(|| self.bad_word(word, "character"))
     }
 
     /// Parses a value that begins with `#`.
-    fn dispatch(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
+    fn dispatch(&mut self, depth: usize) -> Result<Edn<'t>, ParseError> {
         self.take(1);
         let text = |tag: &'t str, text: &'t str| Edn::Tagged(tag.into(), Box::new(Edn::Str(text.into())));
-        match self.rest.chars().next().ok_or(Fault::CutOff)? {
+        match self.rest.chars().next().ok_or(ParseError::CutOff)? {
             '{' => self.set(depth),
             '"' => Ok(text("regex", self.quoted()?)),
             '<' => Ok(text("object", self.unreadable()?)),
@@ -185,12 +189,12 @@ impl<'t> Reader<'t> {
     }
 
     /// Consumes `#<Foo a>`, which is how old versions of Clojure print an object.
-    fn unreadable(&mut self) -> Result<&'t str, Fault> {
+    fn unreadable(&mut self) -> Result<&'t str, ParseError> {
         let mut open = 0;
         let end = self.rest.bytes().position(|byte| {
             open += i64::from(byte == b'<') - i64::from(byte == b'>');
             open == 0
         });
-        Ok(self.take(end.ok_or(Fault::CutOff)? + 1))
+        Ok(self.take(end.ok_or(ParseError::CutOff)? + 1))
     }
 }

@@ -35,7 +35,7 @@ fn each_form_is_read_and_written_in_one_spelling() {
 fn a_value_that_ends_early_is_cut_off() {
     let text = r#"{:a [1.5e3 "é\u00e9" \newline ##Inf #{2}] :b #tag (x)}"#;
     for (end, _) in text.char_indices() {
-        assert_eq!(read(&text[..end]), Err(Fault::CutOff), "{}", &text[..end]);
+        assert_eq!(read(&text[..end]), Err(ParseError::CutOff), "{}", &text[..end]);
     }
 }
 
@@ -49,7 +49,7 @@ fn wrong_text_is_refused_with_the_reason() {
         ("[7x]", "7x is no number or keyword"),
         (r#""\q""#, "a string has an unknown escape"),
     ] {
-        assert_matches!(read(text), Err(Fault::Wrong(why, _)) if why == reason, "{:?}", read(text));
+        assert_matches!(read(text), Err(ParseError::Wrong(why, _)) if why == reason, "{:?}", read(text));
     }
 }
 
@@ -57,6 +57,6 @@ fn wrong_text_is_refused_with_the_reason() {
 fn nesting_has_a_limit() {
     assert!(read_all(&format!("{}1{}", "[".repeat(DEPTH_MAX), "]".repeat(DEPTH_MAX))).is_some());
     for open in ["[", "(", "{", "#{", "#a ", "#_", "^"] {
-        assert_eq!(read(&open.repeat(100_000)), Err(Fault::TooDeep), "{open}");
+        assert_eq!(read(&open.repeat(100_000)), Err(ParseError::TooDeep), "{open}");
     }
 }

@@ -13,9 +13,9 @@ use crate::{
 pub struct Call<'t> {
     pub f: String,
     /// The value of the invocation.
-    pub asked: Edn<'t>,
+    pub request: Edn<'t>,
     /// The value of the response, if the call succeeded.
-    pub answer: Edn<'t>,
+    pub response: Edn<'t>,
     pub outcome: Outcome,
     /// Whether the test marked the call as final, meaning that it was made after all faults and writes.
     pub is_final: bool,
@@ -56,7 +56,7 @@ pub fn calls_by_key(source: Source<'_>, has_keys: bool) -> Result<BTreeMap<Edn<'
             (call.span.return_index, call.span.return_time) = (Some(index), Some(now));
         }
         if outcome == Outcome::Done {
-            call.answer = value;
+            call.response = value;
         }
     }
     Ok(keys)
@@ -75,12 +75,12 @@ fn take_key_and_value<'t>(event: &mut Edn<'t>, has_keys: bool) -> (Edn<'t>, Edn<
 }
 
 impl<'t> Call<'t> {
-    fn new(event: &Edn, asked: Edn<'t>, span: Bar, line: usize) -> Self {
+    fn new(event: &Edn, request: Edn<'t>, span: Bar, line: usize) -> Self {
         let node = event.get("node").and_then(|node| node.int()?.try_into().ok());
         Self {
             f: source::function(event).into(),
-            asked,
-            answer: Edn::Nil,
+            request,
+            response: Edn::Nil,
             outcome: Outcome::Unknown,
             is_final: is_final(event),
             span: Bar { node, ..span },
@@ -118,8 +118,8 @@ impl<'t> Call<'t> {
     /// Returns the line of the invocation, and the call's bar for a timeline.
     pub fn bar(&self) -> (usize, Bar) {
         let f = excerpt(&self.f);
-        self.labelled(match &self.asked {
-            _ if self.is_read() && self.is_done() => format!("read -> {}", self.answer.excerpt()),
+        self.labelled(match &self.request {
+            _ if self.is_read() && self.is_done() => format!("read -> {}", self.response.excerpt()),
             Edn::Nil => f,
             asked => format!("{f} {}", asked.excerpt()),
         })
@@ -133,11 +133,11 @@ impl<'t> Call<'t> {
 
     /// Returns an error that says that the invocation's value is not what was `expected`.
     pub fn bad_request(&self, expected: &str) -> HistoryError {
-        HistoryError::at(self.lines[0], format!("{expected}, and not {}", self.asked.excerpt()))
+        HistoryError::at(self.lines[0], format!("{expected}, and not {}", self.request.excerpt()))
     }
 
     /// Returns an error that says that the response's value is not what was `expected`.
-    pub fn bad_answer(&self, expected: &str) -> HistoryError {
-        HistoryError::at(self.lines[1], format!("{expected}, and not {}", self.answer.excerpt()))
+    pub fn bad_response(&self, expected: &str) -> HistoryError {
+        HistoryError::at(self.lines[1], format!("{expected}, and not {}", self.response.excerpt()))
     }
 }

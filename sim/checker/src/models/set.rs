@@ -53,7 +53,7 @@ type Elements<'c> = BTreeMap<&'c Edn<'c>, Element<'c>>;
 
 /// Checks a set. Adds to `stale` the number of reads that lack a known element but are allowed to.
 pub fn check<'c>(calls: &'c [Call<'c>], which: Reads, stale: &mut usize) -> Result<Found, HistoryError> {
-    if let Some(add) = calls.iter().find(|call| !call.is_read() && !call.is_failed() && call.asked == Edn::Nil) {
+    if let Some(add) = calls.iter().find(|call| !call.is_read() && !call.is_failed() && call.request == Edn::Nil) {
         return Err(add.bad_request("an add to a set is invoked with its element"));
     }
     let mut elements = added(calls);
@@ -154,7 +154,8 @@ fn disorder<'c>(reads: &[&'c Call<'c>], acknowledged: &Elements<'c>) -> Result<O
 fn added<'c>(calls: &'c [Call<'c>]) -> Elements<'c> {
     let mut elements = Elements::new();
     for add in calls.iter().filter(|call| !call.is_read()) {
-        let element = elements.entry(&add.asked).or_insert(Element { adds: vec![], possible: usize::MAX, known: None });
+        let element =
+            elements.entry(&add.request).or_insert(Element { adds: vec![], possible: usize::MAX, known: None });
         element.adds.push(add);
         if !add.is_failed() {
             element.possible = element.possible.min(add.began());
@@ -168,11 +169,11 @@ fn added<'c>(calls: &'c [Call<'c>]) -> Elements<'c> {
 
 /// Parses the elements that a read returned. A missing set reads as `nil`.
 fn members<'c>(read: &'c Call<'c>) -> Result<Vec<&'c Edn<'c>>, HistoryError> {
-    match &read.answer {
+    match &read.response {
         Edn::Nil => Ok(Vec::new()),
         Edn::Vector(all) => Ok(all.iter().collect()),
         Edn::Set(all) => Ok(all.iter().collect()),
-        _ => Err(read.bad_answer("the read of a set returns a set or a list")),
+        _ => Err(read.bad_response("the read of a set returns a set or a list")),
     }
 }
 

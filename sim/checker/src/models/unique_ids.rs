@@ -15,10 +15,10 @@ pub fn check(calls: &[Call]) -> Result<Found, HistoryError> {
     let mut first_with_id = BTreeMap::new();
     let mut first_duplicate = None;
     for call in &done {
-        if call.answer == Edn::Nil {
-            return Err(call.bad_answer("a generate returns its ID"));
+        if call.response == Edn::Nil {
+            return Err(call.bad_response("a generate returns its ID"));
         }
-        let first = *first_with_id.entry(&call.answer).or_insert(call);
+        let first = *first_with_id.entry(&call.response).or_insert(call);
         if first.began() != call.began() {
             first_duplicate.get_or_insert((first, call));
         }
@@ -27,7 +27,7 @@ pub fn check(calls: &[Call]) -> Result<Found, HistoryError> {
         let has_two = done.len() >= 2;
         return Ok(if has_two { Found::Valid } else { Found::Undecided("fewer than two IDs were generated".into()) });
     };
-    let id = second.answer.excerpt();
+    let id = second.response.excerpt();
     let mut sentence = format!("{} got the ID {id}, which {} had got before", second.client(), first.client());
     let duplicates = done.len() - first_with_id.len();
     if duplicates > 1 {

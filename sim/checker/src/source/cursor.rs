@@ -1,7 +1,7 @@
 //! A position in a text that tracks its line number. Lines end in LF, CRLF or CR.
 
 use crate::{
-    edn::{DEPTH_MAX, Fault},
+    edn::{DEPTH_MAX, ParseError},
     history::HistoryError,
     text::BYTE_ORDER_MARK,
 };
@@ -52,18 +52,18 @@ impl<'t> Cursor<'t> {
     }
 
     /// Converts a parse error in the event at the cursor to a `HistoryError`.
-    pub fn error(&self, notation: &str, fault: Fault) -> HistoryError {
-        match fault {
-            Fault::CutOff => {
+    pub fn error(&self, notation: &str, error: ParseError) -> HistoryError {
+        match error {
+            ParseError::CutOff => {
                 let more = self.lines_in(self.rest.trim_end().len());
                 let end =
                     if more > 0 { format!(" (the last line is {})", self.line + more + 1) } else { String::new() };
                 HistoryError::at(self.line, format!("not {notation}: {CUT_OFF}{end}"))
             }
-            Fault::TooDeep => {
+            ParseError::TooDeep => {
                 HistoryError::at(self.line, format!("values are nested deeper than the limit of {DEPTH_MAX} levels"))
             }
-            Fault::Wrong(why, after) => {
+            ParseError::Wrong(why, after) => {
                 let more = self.lines_in(self.rest.len().saturating_sub(after));
                 let place = if more > 0 { format!(" on line {}", self.line + more + 1) } else { String::new() };
                 HistoryError::at(self.line, format!("not {notation}: {why}{place}"))

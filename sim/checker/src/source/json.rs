@@ -2,18 +2,18 @@
 
 use serde_json::{Deserializer, Value as Json};
 
-use crate::edn::{self, DEPTH_MAX, Edn, Fault, excerpt};
+use crate::edn::{self, DEPTH_MAX, Edn, ParseError, excerpt};
 
 /// The field name of the wrapper object for an EDN value that JSON cannot express, as in `{"edn": ":timeout"}`.
 pub const EDN: &str = "edn";
 
 /// Parses the first value of `text`, and returns it with the remaining text.
-pub fn read(text: &str) -> Result<(Edn<'_>, &str), Fault> {
+pub fn read(text: &str) -> Result<(Edn<'_>, &str), ParseError> {
     let mut values = Deserializer::from_str(text).into_iter::<Json>();
-    let value = values.next().ok_or(Fault::CutOff)?.map_err(|error| fault(text, &error))?;
+    let value = values.next().ok_or(ParseError::CutOff)?.map_err(|error| parse_error(text, &error))?;
     let (source, rest) = text.split_at(values.byte_offset());
     let value = match with_exact_integers(source) {
-        Some(exact) => serde_json::from_str(&exact).map_err(|_| Fault::TooDeep)?,
+        Some(exact) => serde_json::from_str(&exact).map_err(|_| ParseError::TooDeep)?,
         None => value,
     };
     Ok((from_json(value, 0)?, rest))
@@ -45,21 +45,21 @@ fn with_exact_integers(source: &str) -> Option<String> {
 }
 
 /// Converts a `serde_json` error to our own error type and wording.
-fn fault(text: &str, error: &serde_json::Error) -> Fault {
+fn parse_error(text: &str, error: &serde_json::Error) -> ParseError {
     let start: usize = text.split_inclusive('\n').take(error.line().saturating_sub(1)).map(str::len).sum();
     let (before, after) = text.split_at(text.floor_char_boundary(start + error.column().saturating_sub(1)));
     let found = after.lines().next().unwrap_or_default();
     match found {
-        _ if error.is_eof() || after.trim().is_empty() => Fault::CutOff,
-        _ if error.to_string().starts_with("recursion limit") => Fault::TooDeep,
-        "" => Fault::Wrong("a line ends in the middle of a value".into(), text.len() - before.trim_end().len()),
-        _ => Fault::Wrong(format!("the event cannot go on with {}", excerpt(found)), after.len()),
+        _ if error.is_eof() || after.trim().is_empty() => ParseError::CutOff,
+        _ if error.to_string().starts_with("recursion limit") => ParseError::TooDeep,
+        "" => ParseError::Wrong("a line ends in the middle of a value".into(), text.len() - before.trim_end().len()),
+        _ => ParseError::Wrong(format!("the event cannot go on with {}", excerpt(found)), after.len()),
     }
 }
 
-fn from_json<'t>(json: Json, depth: usize) -> Result<Edn<'t>, Fault> {
+fn from_json<'t>(json: Json, depth: usize) -> Result<Edn<'t>, ParseError> {
     if depth > DEPTH_MAX {
-        return Err(Fault::TooDeep);
+        return Err(ParseError::TooDeep);
     }
     Ok(match json {
         Json::Null => Edn::Nil,

@@ -10,7 +10,7 @@ use super::{
     syntax::Syntax,
 };
 use crate::{
-    edn::{self, Edn, Fault, excerpt},
+    edn::{self, Edn, ParseError, excerpt},
     history::HistoryError,
 };
 
@@ -48,10 +48,10 @@ impl Log {
             match message {
                 _ if line.trim().is_empty() => {}
                 Some(message) if is_event(message) || is_stump(message) && !self.is_in_text => {
-                    let event = self.event(message, has_end).map_err(|fault| match fault {
-                        Fault::CutOff if is_last => HistoryError::at(place, CUT_OFF),
-                        Fault::CutOff => HistoryError::at(place, format!("half an event: {}", excerpt(message))),
-                        fault => Cursor { rest: message, line: place }.error("EDN", fault),
+                    let event = self.event(message, has_end).map_err(|error| match error {
+                        ParseError::CutOff if is_last => HistoryError::at(place, CUT_OFF),
+                        ParseError::CutOff => HistoryError::at(place, format!("half an event: {}", excerpt(message))),
+                        error => Cursor { rest: message, line: place }.error("EDN", error),
                     })?;
                     return Ok(Some((place, event)));
                 }
@@ -77,7 +77,7 @@ impl Log {
         Ok(())
     }
 
-    fn event<'t>(&mut self, text: &'t str, has_end: bool) -> Result<Edn<'t>, Fault> {
+    fn event<'t>(&mut self, text: &'t str, has_end: bool) -> Result<Edn<'t>, ParseError> {
         let mut fields = BTreeMap::new();
         let mut add = |name: &'static str, value| fields.insert(Edn::Key(name.into()), value);
         let (process, rest) = edn::read(text)?;
@@ -85,16 +85,16 @@ impl Log {
         let (f, rest) = edn::read(rest)?;
         let may_be_bare = has_end && rest.trim().is_empty() && event_type.word() != Some("ok");
         let (value, error) = match edn::read(rest) {
-            Ok((Edn::Symbol(_), "")) if !has_end => return Err(Fault::CutOff),
+            Ok((Edn::Symbol(_), "")) if !has_end => return Err(ParseError::CutOff),
             Ok(both) => both,
             Err(_) if may_be_bare => (Edn::Nil, ""),
             // A nemesis may print arbitrary text.
             Err(_) if process.word() == Some("nemesis") => (Edn::Nil, rest),
-            Err(fault) => return Err(fault),
+            Err(error) => return Err(error),
         };
         let is_rest_of_value = !error.starts_with('\t') && !error.trim().is_empty() && event_type.word() == Some("ok");
         if is_rest_of_value || has_event(error) {
-            return Err(Fault::Wrong(format!("{} stands behind the value", excerpt(error.trim())), error.len()));
+            return Err(ParseError::Wrong(format!("{} stands behind the value", excerpt(error.trim())), error.len()));
         }
         let error = Some(error.trim()).filter(|error| !error.is_empty());
         (self.has_events, self.is_in_text) = (true, error.is_some());

@@ -124,7 +124,7 @@ impl<'t> Events<'t> {
     fn next_value(&mut self, is_json: bool) -> Found<'t> {
         let notation = if is_json { "JSON" } else { "EDN" };
         loop {
-            let rest = edn::skip_blanks(self.cursor.rest).map_err(|fault| self.cursor.error(notation, fault))?;
+            let rest = edn::skip_blanks(self.cursor.rest).map_err(|error| self.cursor.error(notation, error))?;
             self.cursor.go_on(rest);
             let Some(inner) = rest.strip_prefix(if self.is_open { [']', ')'] } else { ['[', '('] }) else { break };
             self.cursor.go_on(inner);
@@ -138,7 +138,7 @@ impl<'t> Events<'t> {
             "" => Ok(None),
             _ => {
                 let read = if is_json { json::read(rest) } else { edn::read(rest) };
-                let (value, rest) = read.map_err(|fault| self.cursor.error(notation, fault))?;
+                let (value, rest) = read.map_err(|error| self.cursor.error(notation, error))?;
                 self.cursor.go_on(rest);
                 Ok(Some((line, value)))
             }

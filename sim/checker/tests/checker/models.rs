@@ -113,7 +113,7 @@ fn has_order(calls: &[Call]) -> bool {
 }
 
 /// Changes the outcome of an operation, or the value of a read.
-fn damage(events: &mut [Event], rng: &mut Rng) {
+fn corrupt(events: &mut [Event], rng: &mut Rng) {
     let answers = events.iter_mut().filter(|event| event.kind != "invoke" && event.process.is_some());
     let answer = rng.choice(answers.collect::<Vec<_>>()).unwrap();
     if let V::List(steps) = &mut answer.value
@@ -135,7 +135,7 @@ fn mutexes_and_multi_registers_agree_with_brute_force() {
             let mut rng = Rng::with_seed(seed);
             let plan = Plan { operations: 9, unknown_percent: rng.u8(..40), ..plan(model, seed, false) };
             let mut events = history(plan, seed);
-            damage(&mut events, &mut rng);
+            corrupt(&mut events, &mut rng);
             let text = write(&events, Format::Text);
             let report = check_text("history", &text, &Options::default());
             if events.iter().any(|event| event.kind == "ok") {

@@ -40,7 +40,7 @@ pub fn check(calls: &[Call], allows_negative: bool, budget: Budget) -> Result<Fo
             }
             steps.push(Step::Read(money));
         } else if call.f == "transfer" && !call.is_failed() {
-            let Some(([from, to], amount)) = transfer(&call.answer).or_else(|| transfer(&call.asked)) else {
+            let Some(([from, to], amount)) = transfer(&call.response).or_else(|| transfer(&call.request)) else {
                 let line = call.lines[0] + 1;
                 return Ok(Found::Undecided(format!("the transfer on line {line} has no :from, :to and :amount")));
             };

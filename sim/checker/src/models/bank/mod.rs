@@ -95,7 +95,7 @@ fn shown(wrong: &Call, read: Option<&Call>, calls: &[Call]) -> Vec<(usize, Bar)>
 }
 
 fn transfer_bar(transfer: &Call) -> (usize, Bar) {
-    match ["amount", "from", "to"].map(|field| transfer.asked.get(field).map(Edn::excerpt)) {
+    match ["amount", "from", "to"].map(|field| transfer.request.get(field).map(Edn::excerpt)) {
         [Some(amount), Some(from), Some(to)] => transfer.labelled(format!("transfer {amount} from {from} to {to}")),
         _ => transfer.bar(),
     }
@@ -103,7 +103,7 @@ fn transfer_bar(transfer: &Call) -> (usize, Bar) {
 
 /// Returns the accounts that a transfer names.
 fn parties(call: &Call) -> Vec<String> {
-    ["from", "to"].into_iter().filter_map(|field| call.asked.get(field)).map(Edn::name).collect()
+    ["from", "to"].into_iter().filter_map(|field| call.request.get(field)).map(Edn::name).collect()
 }
 
 fn sum(balances: &Balances) -> i128 {
@@ -112,12 +112,12 @@ fn sum(balances: &Balances) -> i128 {
 
 /// Parses the balances of a read. They are a map, or in older tests a list indexed by account.
 fn balances(read: &Call) -> Result<Balances, HistoryError> {
-    let error = || read.bad_answer("the read of a bank returns a map from accounts to whole numbers");
+    let error = || read.bad_response("the read of a bank returns a map from accounts to whole numbers");
     let entry = |account, balance: &Edn| match balance {
         Edn::Nil => Ok((account, None)),
         balance => Ok((account, Some(balance.whole().ok_or_else(error)?))),
     };
-    match &read.answer {
+    match &read.response {
         Edn::Map(all) => all.iter().map(|(account, balance)| entry(account.name(), balance)).collect(),
         Edn::Vector(all) => all.iter().enumerate().map(|(place, balance)| entry(place.to_string(), balance)).collect(),
         Edn::Nil => Ok(Vec::new()),

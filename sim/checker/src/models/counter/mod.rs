@@ -33,7 +33,7 @@ pub fn check(calls: &[Call], initial: i128, guarantee: Guarantee, budget: Budget
         if call.is_read() && call.is_done() {
             reads.push((call, value(call)?));
         } else if !call.is_read() && !call.is_failed() {
-            let amount = call.asked.whole().ok_or_else(|| call.bad_request("the amount of an add is an integer"))?;
+            let amount = call.request.whole().ok_or_else(|| call.bad_request("the amount of an add is an integer"))?;
             adds.push((call, amount));
         }
     }
@@ -115,6 +115,6 @@ pub fn first_value(calls: &[Call]) -> Option<i128> {
 
 /// Parses the result of a read. A missing counter reads as `nil`, which counts as 0.
 fn value(read: &Call) -> Result<i128, HistoryError> {
-    let value = if read.answer == Edn::Nil { Some(0) } else { read.answer.whole() };
-    value.ok_or_else(|| read.bad_answer("the read of a counter returns an integer"))
+    let value = if read.response == Edn::Nil { Some(0) } else { read.response.whole() };
+    value.ok_or_else(|| read.bad_response("the read of a counter returns an integer"))
 }

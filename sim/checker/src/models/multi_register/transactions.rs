@@ -35,11 +35,11 @@ pub fn operations<'c>(call: &'c Call<'c>) -> Result<Vec<Operation<'c>>, HistoryE
         Some(Operation { is_write, key, value })
     };
     let all = |value: &'c Edn<'c>| value.list()?.iter().map(operation).collect::<Option<Vec<_>>>();
-    match all(&call.asked) {
-        None if !(call.is_read() && call.asked == Edn::Nil) => Err(call.bad_request(EXPECTED)),
+    match all(&call.request) {
+        None if !(call.is_read() && call.request == Edn::Nil) => Err(call.bad_request(EXPECTED)),
         asked if !call.is_done() => Ok(asked.into_iter().flatten().filter(|one| one.is_write).collect()),
-        Some(asked) if call.answer == Edn::Nil && asked.iter().all(|one| one.is_write) => Ok(asked),
-        _ => all(&call.answer).ok_or_else(|| call.bad_answer(EXPECTED)),
+        Some(asked) if call.response == Edn::Nil && asked.iter().all(|one| one.is_write) => Ok(asked),
+        _ => all(&call.response).ok_or_else(|| call.bad_response(EXPECTED)),
     }
 }
 

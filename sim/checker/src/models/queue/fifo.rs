@@ -22,12 +22,12 @@ pub fn order<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>, budget: Budget)
     let mut exits = BTreeMap::new();
     for call in calls.iter().filter(|call| !call.is_failed()) {
         steps.push(match (&call.f[..], call.is_done()) {
-            ("enqueue", false) if elements[&call.asked].deliveries.is_empty() => continue,
-            ("enqueue", _) => Step::Enqueue(number(&mut numbers, &call.asked)),
+            ("enqueue", false) if elements[&call.request].deliveries.is_empty() => continue,
+            ("enqueue", _) => Step::Enqueue(number(&mut numbers, &call.request)),
             ("dequeue", false) => Step::TakeFirst,
             (_, false) => Step::TakeAll,
             (_, true) => {
-                let is_ordered = !matches!(call.answer, Edn::Set(_)) || call.f == "dequeue";
+                let is_ordered = !matches!(call.response, Edn::Set(_)) || call.f == "dequeue";
                 let mut taken = Vec::new();
                 for (index, value) in delivered(call)?.into_iter().enumerate() {
                     let element = number(&mut numbers, value);

@@ -77,7 +77,7 @@ fn missed<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>) -> Option<Found> {
     stays.sort_unstable_by_key(|(enqueue, ..)| enqueue.ended());
     let mut stays = stays.into_iter().peekable();
     let mut longest = None;
-    let finds_end = |call: &&Call| call.f == "drain" || call.f == "dequeue" && call.answer == Edn::Nil;
+    let finds_end = |call: &&Call| call.f == "drain" || call.f == "dequeue" && call.response == Edn::Nil;
     for call in calls.iter().filter(|call| call.is_done()).filter(finds_end) {
         while let Some(stay) = stays.next_if(|(enqueue, ..)| enqueue.ended() < call.began()) {
             longest = longest.into_iter().chain([stay]).max_by_key(|(_, until, _)| *until);

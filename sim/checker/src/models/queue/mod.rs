@@ -99,10 +99,10 @@ fn elements<'c>(calls: &'c [Call<'c>]) -> Result<Elements<'c>, HistoryError> {
     let mut elements = Elements::new();
     for call in calls {
         if call.f == "enqueue" {
-            if call.asked == Edn::Nil && !call.is_failed() {
+            if call.request == Edn::Nil && !call.is_failed() {
                 return Err(call.bad_request("an enqueue is invoked with its element"));
             }
-            elements.entry(&call.asked).or_default().enqueues.push(call);
+            elements.entry(&call.request).or_default().enqueues.push(call);
         } else if call.is_done() {
             for value in delivered(call)? {
                 elements.entry(value).or_default().deliveries.push(call);
@@ -114,12 +114,12 @@ fn elements<'c>(calls: &'c [Call<'c>]) -> Result<Elements<'c>, HistoryError> {
 
 /// Returns the elements that a dequeue or a drain delivered. An empty queue responds with `nil`.
 fn delivered<'c>(call: &'c Call<'c>) -> Result<Vec<&'c Edn<'c>>, HistoryError> {
-    match &call.answer {
+    match &call.response {
         Edn::Nil => Ok(Vec::new()),
         element if call.f == "dequeue" => Ok(vec![element]),
         Edn::Vector(all) => Ok(all.iter().collect()),
         Edn::Set(all) => Ok(all.iter().collect()),
-        _ => Err(call.bad_answer("a drain returns a list or a set of elements")),
+        _ => Err(call.bad_response("a drain returns a list or a set of elements")),
     }
 }
 
@@ -190,7 +190,7 @@ fn lost<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>) -> Option<Found> {
     let shown = enqueues.iter().rev().take(CALLS_SHOWN).chain(unanswered.iter().rev().take(CALLS_SHOWN));
     let label = match element.deliveries.len() {
         0 => format!("drain -> a list without {value}"),
-        _ => format!("drain -> {}", drain.answer.excerpt()),
+        _ => format!("drain -> {}", drain.response.excerpt()),
     };
     Some(Found::violation("lost element", sentence, drain.labelled(label), shown.map(|call| call.bar()).collect()))
 }

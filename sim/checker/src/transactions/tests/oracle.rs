@@ -165,7 +165,7 @@ fn may_have_rollbacks(history: &History) -> bool {
 }
 
 /// Changes the result of one read, usually to values that some transaction wrote to its key.
-fn damage(history: &mut History, rng: &mut Rng) {
+fn corrupt(history: &mut History, rng: &mut Rng) {
     let reads = history.operations().filter(|(_, operation)| operation.action.found().is_some());
     let Some([transaction, operation]) = rng.choice(reads.map(|(place, _)| place).collect::<Vec<_>>()) else { return };
     let key = &history.operation([transaction, operation]).key;
@@ -198,7 +198,7 @@ pub fn short_history(workload: Workload, seed: u64, transactions_max: usize) -> 
         keys_last: usize::MAX,
     }
     .history(seed);
-    (0..rng.usize(..3)).for_each(|_| damage(&mut history, &mut rng));
+    (0..rng.usize(..3)).for_each(|_| corrupt(&mut history, &mut rng));
     history
 }
 
