@@ -5,5 +5,5 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cargo fmt --all -- "$@"
-rustfmt --edition 2024 "$@" sim/src/tools/workload/*/mod.rs sim/src/tools/scenarios/*.rs sim/story/src/check/online/*.rs \
+rustfmt --edition 2024 "$@" sim/src/workload/*/mod.rs sim/src/search/scenarios/*.rs sim/story/src/check/online/*.rs \
     .cargo/protobuf-build/lib.rs tests/soak/worker-pool/*.rs tests/soak/etcd/*.rs tests/bench/*.rs

@@ -38,10 +38,32 @@ pub mod script;
 #[doc(hidden)]
 pub mod target;
 pub mod testing;
-#[cfg_attr(not(feature = "tools"), path = "tools/absent.rs")]
-mod tools;
 #[doc(hidden)]
 pub mod world;
+
+// A test of a user's program needs none of these.
+#[cfg(feature = "tools")]
+#[doc(hidden)]
+pub mod bench;
+#[cfg(feature = "tools")]
+#[doc(hidden)]
+pub mod chaos;
+#[cfg(feature = "tools")]
+mod client;
+#[cfg(feature = "tools")]
+mod course;
+#[cfg(feature = "tools")]
+#[doc(hidden)]
+pub mod foreign;
+#[cfg(feature = "tools")]
+#[doc(hidden)]
+pub mod interrupt;
+#[cfg(feature = "tools")]
+#[doc(hidden)]
+pub mod search;
+#[cfg(feature = "tools")]
+#[doc(hidden)]
+pub mod workload;
 
 #[doc(hidden)]
 pub use matrixkv_checker::junit;
@@ -49,7 +71,8 @@ pub use matrixkv_checker::{history, linear, transactions};
 #[doc(hidden)]
 pub use matrixkv_sim_env as env;
 use matrixkv_story::span;
+#[cfg(feature = "tools")]
+#[doc(hidden)]
+pub use matrixkv_story::story;
 #[doc(hidden)]
 pub use matrixkv_story::{bugs, invariant, show};
-#[doc(hidden)]
-pub use tools::*;

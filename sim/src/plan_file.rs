@@ -261,7 +261,13 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("load-factor", knobs.load_factor as usize, 1, 100)?;
     within("skew", knobs.skew as usize, 1, 100)?;
     let millis = |time: Duration| usize::try_from(time.as_millis()).unwrap_or(usize::MAX);
+    #[cfg(feature = "tools")]
     crate::workload::check(knobs)?;
+    #[cfg(not(feature = "tools"))]
+    if let Some(key) = knobs.of_workloads.keys().next() {
+        let key = matrixkv::text::printable(key);
+        return Err(format!("knobs: `{key}` is unknown, or a knob of the simulator's own clients, which do not run"));
+    }
     within("cpu-slowdown", knobs.cpu_slowdown as usize, 0, 10_000)?;
     within("zone-distance in ms", millis(knobs.zone_distance), 0, 10_000)?;
     if knobs.zones < 2 && !knobs.zone_distance.is_zero() {
@@ -306,7 +312,7 @@ mod tests {
     use crate::plan::Profile;
 
     fn file(seed: u64) -> PlanFile {
-        let (knobs, plan) = crate::scenarios::draw(seed, Duration::from_secs(60), &Profile::all());
+        let (knobs, plan) = crate::search::scenarios::draw(seed, Duration::from_secs(60), &Profile::all());
         PlanFile { about: None, bug: None, breaks: None, knobs, plan }
     }
 

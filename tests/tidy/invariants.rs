@@ -41,7 +41,7 @@ fn each_stated_invariant_names_a_check_that_exists() {
         ["asserted"] => has_assertion(path),
         ["asserted", "in", file] => sources.iter().any(|other| other.ends_with(file) && has_assertion(other)),
         ["simulator", "check", name] => simulator_checks.contains(&format!("\n    {name},\n")),
-        ["workload", name] => root.join("sim/src/tools/workload").join(name).is_dir(),
+        ["workload", name] => root.join("sim/src/workload").join(name).is_dir(),
         ["story", name] => root.join(format!("tests/stories/{name}.txt")).exists(),
         ["test", name] => tests.contains(&format!("fn {name}(")),
         ["by", "construction"] => true,

@@ -137,7 +137,6 @@ const LAYERS: [(&str, &[&str]); 7] = [
         "sim/src",
         &[
             "env",
-            "prophet",
             "junit",
             "history",
             "linear",
@@ -146,7 +145,6 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "span",
             "interrupt",
             "parallel",
-            "search",
             "listener",
             "foreign",
             "invariant",
@@ -161,23 +159,18 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "plan",
             "client",
             "workload",
-            "scenarios",
             "plan_file",
             "nemesis",
-            "trial",
+            "course",
             "orders",
             "run",
             "minimise",
-            "engine",
-            "scale",
-            "shrink",
-            "sweep",
-            "story",
-            "explore",
-            "mutants",
             "replay",
             "testing",
             "chaos",
+            "story",
+            "search",
+            "bench",
             "cli",
         ],
     ),
@@ -266,17 +259,8 @@ fn modules_import_only_those_below_them() {
             if name.iter().any(|part| part == "tests.rs" || part == "tests") {
                 continue;
             }
-            // The simulator's root re-exports its tools, so each has a place of its own.
-            let module = name
-                .strip_prefix("tools")
-                .unwrap_or(name)
-                .iter()
-                .next()
-                .unwrap()
-                .to_str()
-                .unwrap()
-                .trim_end_matches(".rs");
-            if matches!(module, "lib" | "main" | "mod" | "absent") {
+            let module = name.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
+            if matches!(module, "lib" | "main") {
                 continue;
             }
             let own = height(module).unwrap_or_else(|| panic!("{root}/{module} has no place in LAYERS"));
@@ -305,16 +289,9 @@ fn imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
         |path: &Path| if path.ends_with("mod.rs") { path.parent().unwrap().into() } else { path.with_extension("") };
     let sources = files(root, "rs").into_iter().filter(|path| !path.ends_with("tests.rs"));
     let modules: BTreeMap<PathBuf, String> = sources.map(|path| (module(&path), code(&path))).collect();
-    // The simulator's root re-exports its tools.
-    let from_root = |item: PathBuf| {
-        let root = Path::new(ROOT).join(root);
-        let first = item.iter().next().unwrap();
-        let is_tool = !modules.contains_key(&root.join(first)) && modules.contains_key(&root.join("tools").join(first));
-        if is_tool { root.join("tools").join(item) } else { root.join(item) }
-    };
     let imports = modules.iter().map(|(module, code)| {
         let near = paths_after(code, "super::").into_iter().map(|item| module.with_file_name(item));
-        let far = paths_after(code, "crate::").into_iter().map(from_root);
+        let far = paths_after(code, "crate::").into_iter().map(|item| Path::new(ROOT).join(root).join(item));
         let homes = near.chain(far).filter_map(|item| home(&item, &modules));
         (module.clone(), homes.filter(|home| !module.starts_with(home)).collect())
     });

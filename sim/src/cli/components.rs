@@ -4,7 +4,7 @@ use std::{ops::Range, thread};
 
 use clap::Args;
 use matrixkv::planted::{Bug, plant};
-use matrixkv_sim::{engine, run::command_line};
+use matrixkv_sim::{run::command_line, search::engine};
 
 #[derive(Args)]
 pub struct Seeds {

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use matrixkv::planted::{Bug, plant};
 use matrixkv_sim::{
-    explore::{Failure, Options, ROUND, Search, shrink},
     interrupt::is_interrupted,
     run::command_line,
+    search::explore::{Failure, Options, ROUND, Search, shrink},
     show::shell_word,
     story,
 };

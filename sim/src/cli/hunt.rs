@@ -12,12 +12,16 @@ use std::{
 use clap::Args;
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
-    explore::{self, ROUND, Search},
     interrupt::unless_interrupted,
-    plan::Profile,
-    run::{LENGTH, Options, Report, Until, Verdict, run},
-    scenarios::{Coverage, Scenario},
-    search::{Target, search},
+    plan::{LENGTH, Profile},
+    run::{Options, Report, Until, Verdict},
+    search::{
+        Target,
+        explore::{self, ROUND, Search},
+        run,
+        scenarios::{Coverage, Scenario},
+        search,
+    },
 };
 
 use super::{

@@ -30,11 +30,11 @@ use std::{
 use clap::{Args, Parser, Subcommand};
 use matrixkv::planted::{Bug, CAN_PLANT_BUGS};
 use matrixkv_sim::{
+    bench::prophet,
     env::{SimDisk, Trace},
     interrupt,
     parallel::cores,
     plan_file::PlanFile,
-    prophet,
     run::{self, Options, Verdict},
     show::shell_word,
 };
@@ -215,7 +215,7 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 fn run_one(arguments: Run) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = arguments.chosen.load(arguments.without_bug)?;
     let (history, trace, log) = (arguments.history, arguments.trace, arguments.log);
-    let mut report = run::run(Options { bug, history, trace, log, ..Options::of_plan(knobs, plan) });
+    let mut report = matrixkv_sim::search::run(Options { bug, history, trace, log, ..Options::of_plan(knobs, plan) });
     // The plan file names its bug, so it does not reproduce a run with `--without-bug`.
     report.plan_file = arguments.chosen.plan_file().filter(|_| !arguments.without_bug);
     histories::require_successes(&mut report);

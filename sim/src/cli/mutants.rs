@@ -8,12 +8,15 @@ use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
     check::{Invariant, Violation},
-    mutants::{expected, may_break},
     parallel::find_first,
     plan::Profile,
-    run::{Options, Report, Until, run},
-    scenarios::Length,
-    shrink::{self, Case},
+    run::{Options, Report, Until},
+    search::{
+        mutants::{expected, may_break},
+        run,
+        scenarios::Length,
+        shrink::{self, Case},
+    },
 };
 
 use super::plans::{self, RUNS_MAX, TRIES};

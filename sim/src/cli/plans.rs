@@ -13,11 +13,14 @@ use matrixkv_sim::{
     plan::{Plan, Profile},
     plan_file::PlanFile,
     replay,
-    run::{Options, Report, Verdict, command_line, run},
-    scenarios::Length,
+    run::{Options, Report, Verdict, command_line},
     script::Script,
+    search::{
+        run,
+        scenarios::Length,
+        shrink::{self, Case, Shrunk, shrink},
+    },
     show::{self, shell_word},
-    shrink::{self, Case, Shrunk, shrink},
 };
 
 /// The directory of regression plans, relative to the repository root.
@@ -114,7 +117,7 @@ pub struct Shrink {
 
 impl Expand {
     fn of_seed(&self, seed: u64) -> PlanFile {
-        let (knobs, plan) = matrixkv_sim::scenarios::draw(seed, Length::of_flag(self.seconds), &self.profile);
+        let (knobs, plan) = matrixkv_sim::search::scenarios::draw(seed, Length::of_flag(self.seconds), &self.profile);
         PlanFile { about: None, bug: None, breaks: None, knobs, plan }
     }
 }

@@ -6,9 +6,13 @@ use clap::Args;
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
     check::Invariant,
-    mutants::{expected, may_break},
-    run::{LENGTH, Options, Until, run},
-    search,
+    plan::LENGTH,
+    run::{Options, Until},
+    search::{
+        self,
+        mutants::{expected, may_break},
+        run,
+    },
 };
 use rustix::time::{ClockId, clock_gettime};
 

@@ -1,7 +1,7 @@
 //! The throughput of simulated clusters of several sizes.
 
 use clap::{Args, value_parser};
-use matrixkv_sim::scale::{Served, measure};
+use matrixkv_sim::bench::scale::{Served, measure};
 
 #[derive(Args)]
 pub struct Scale {

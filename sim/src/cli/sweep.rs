@@ -14,8 +14,10 @@ use matrixkv_sim::{
     plan::Profile,
     plan_file::PlanFile,
     run::{Options, Verdict},
-    scenarios::Length,
-    sweep::{Totals, run_seeds},
+    search::{
+        scenarios::Length,
+        sweep::{Totals, run_seeds},
+    },
 };
 
 use super::output::Output;

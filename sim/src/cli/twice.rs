@@ -11,9 +11,8 @@ use std::{
 
 use clap::Args;
 use matrixkv_sim::{
-    run::{Options, run},
-    scenarios::Length,
-    search,
+    run::Options,
+    search::{self, run, scenarios::Length},
 };
 
 #[derive(Args)]

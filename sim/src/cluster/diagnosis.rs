@@ -8,6 +8,7 @@ use crate::show;
 /// Records the cluster's status after the first failure to recover. In any other run it sends no request, so the trace
 /// is unaffected.
 pub async fn note_if_unrecovered(cluster: &impl Cluster) {
+    #[cfg(feature = "tools")]
     if cluster.foreign().is_some() {
         return;
     }

@@ -59,6 +59,7 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     }
 
     /// Returns the store under test if it is not MatrixKV.
+    #[cfg(feature = "tools")]
     fn foreign(&self) -> Option<Arc<crate::foreign::ForeignStore>> {
         None
     }

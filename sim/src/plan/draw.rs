@@ -269,7 +269,7 @@ mod tests {
     const LENGTH: Duration = Duration::from_secs(60);
 
     fn plan(seed: u64) -> (Knobs, Plan) {
-        crate::scenarios::draw(seed, LENGTH, &Profile::all())
+        crate::search::scenarios::draw(seed, LENGTH, &Profile::all())
     }
 
     #[test]

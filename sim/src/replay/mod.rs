@@ -227,7 +227,8 @@ mod tests {
         history::{self, EventType, Function},
         knobs::{Clients, Knobs, Transport},
         plan::Plan,
-        run::{Options, run},
+        run::Options,
+        search::run,
         target::Target,
     };
 

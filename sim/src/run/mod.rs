@@ -30,7 +30,6 @@ pub use results::{RunResult, json_lines, junit};
 pub(crate) use start::start_nodes;
 
 use self::watchdog::Watchdog;
-pub use crate::tools::run::*;
 use crate::{
     check::{
         Invariant, Violation, linear,

@@ -10,7 +10,7 @@ use std::{
 
 use matrixkv::planted::Bug;
 
-use super::{Recorded, seed_arguments};
+use super::Recorded;
 use crate::{
     check::{Invariant, Line, Story, Violation},
     fault::Fault,
@@ -47,6 +47,8 @@ pub struct Report {
     pub plan: Plan,
     /// The bug that was planted.
     pub bug: Option<Bug>,
+    /// Returns the arguments of `run` that draw these knobs and this plan from their seed, if there are any.
+    pub(crate) seed_arguments: fn(&Knobs, &Plan) -> Option<String>,
     /// The command that repeats the run, if it ran on real processes.
     pub chaos_command: Option<String>,
     /// Whether the run tested another store than MatrixKV.
@@ -92,6 +94,7 @@ impl Report {
             knobs,
             plan,
             bug,
+            seed_arguments: |_, _| None,
             chaos_command: None,
             is_foreign: false,
             plan_file: None,
@@ -161,7 +164,8 @@ impl Report {
 
     /// Returns whether the run can be repeated only after its plan has been saved.
     fn needs_plan_file(&self) -> bool {
-        self.plan_file.is_none() && self.chaos_command.is_none() && seed_arguments(&self.knobs, &self.plan).is_none()
+        let is_drawn = || (self.seed_arguments)(&self.knobs, &self.plan).is_some();
+        self.plan_file.is_none() && self.chaos_command.is_none() && !is_drawn()
     }
 
     /// Returns the command that repeats this run. If the seed alone is not enough, it refers to a plan file, which may
@@ -172,7 +176,7 @@ impl Report {
         }
         let path = self.plan_file.clone().unwrap_or_else(|| self.plan_name().into());
         let plan = format!("--plan {}", shell_word(&path.to_string_lossy()));
-        command_line(&format!("run {}", seed_arguments(&self.knobs, &self.plan).unwrap_or(plan)), self.bug)
+        command_line(&format!("run {}", (self.seed_arguments)(&self.knobs, &self.plan).unwrap_or(plan)), self.bug)
     }
 
     /// Writes the instructions for repeating the run. They come last, so that the user can copy an unsaved plan from
@@ -302,12 +306,7 @@ pub fn is_quick_build() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        fault::Kill,
-        plan::Length,
-        run::{Options, run},
-        target::Target,
-    };
+    use crate::{fault::Kill, plan::Length, run::Options, search::run, target::Target};
 
     fn failed(options: Options) -> Report {
         let mut report = run(options);

@@ -6,7 +6,8 @@ use matrixkv_sim::{
     check::Invariant,
     knobs::{Knobs, Mix},
     plan::Plan,
-    run::{Options, Report, Until, run},
+    run::{Options, Report, Until},
+    search::run,
 };
 
 use crate::support::{LENGTH, busy, eager, splitting};

@@ -18,8 +18,8 @@ use matrixkv::{
     },
 };
 use matrixkv_sim::{
-    engine::{path, powered},
     env::{SimDisk, Trace},
+    search::engine::{path, powered},
 };
 
 use crate::engines::{commit, flush_all, open_upgraded, put};

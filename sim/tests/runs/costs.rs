@@ -13,8 +13,8 @@ use matrixkv::{
     wire::{Edit, Op, OpResult, RangeOp, Ttl, Write},
 };
 use matrixkv_sim::{
-    engine::{path, powered},
     env::{SimDisk, Trace},
+    search::engine::{path, powered},
 };
 
 use crate::{

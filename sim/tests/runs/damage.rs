@@ -7,7 +7,8 @@ use matrixkv_sim::{
     knobs::{Clients, Keeper, KeyShape, Knobs, LastingFault},
     plan::Plan,
     plan_file::PlanFile,
-    run::{Options, Report, Verdict, run},
+    run::{Options, Report, Verdict},
+    search::run,
     target::Target,
 };
 

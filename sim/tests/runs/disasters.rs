@@ -6,7 +6,8 @@ use matrixkv_sim::{
     knobs::Knobs,
     plan::Plan,
     plan_file::PlanFile,
-    run::{Options, run},
+    run::Options,
+    search::run,
 };
 
 use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting};

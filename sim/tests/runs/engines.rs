@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use matrixkv::engine::{Batch, Engine, EngineError, EngineOptions, Table};
-use matrixkv_sim::{engine::path, env::SimDisk};
+use matrixkv_sim::{env::SimDisk, search::engine::path};
 
 /// Opens the engine with the default sizes.
 pub fn open(disk: &SimDisk) -> Result<Engine, EngineError> {

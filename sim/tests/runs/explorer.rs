@@ -4,8 +4,10 @@ use matrixkv::planted::{Bug, plant};
 use matrixkv_sim::{
     bugs::{Finder, found_by},
     check::Invariant,
-    explore::{Failure, Options, Search, shrink},
-    mutants::may_break,
+    search::{
+        explore::{Failure, Options, Search, shrink},
+        mutants::may_break,
+    },
     story,
 };
 

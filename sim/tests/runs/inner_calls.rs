@@ -8,8 +8,10 @@ use matrixkv_sim::{
     knobs::Knobs,
     plan::{Plan, Profile},
     plan_file::PlanFile,
-    scenarios,
-    shrink::{self, Case},
+    search::{
+        scenarios,
+        shrink::{self, Case},
+    },
 };
 
 use crate::support::*;

@@ -7,7 +7,8 @@ use matrixkv_sim::{
     knobs::{Knobs, LastingFault},
     plan::{Plan, Profile},
     plan_file::PlanFile,
-    run::{Options, Report, run},
+    run::{Options, Report},
+    search::run,
     workload::Damage,
 };
 

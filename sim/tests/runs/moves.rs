@@ -234,7 +234,7 @@ pub fn replicas_that_were_not_replaced_resume() {
 
 /// Runs the first seeds of the scenario `placement` that make this `change`.
 fn check_placement(change: PlacementChange) {
-    let runs = (0..).map(|seed| Options::of_profile(seed, matrixkv_sim::run::LENGTH, &Profile::focused()));
+    let runs = (0..).map(|seed| Options::of_profile(seed, matrixkv_sim::plan::LENGTH, &Profile::focused()));
     for run in runs.filter(|run| run.knobs.get::<Placement>().placement_change == change).take(6) {
         at_least(&must_hold(run.knobs, run.plan), "placements judged", 1);
     }

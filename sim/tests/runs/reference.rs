@@ -3,14 +3,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use matrixkv_sim::{
-    fault::Fault,
-    knobs::Knobs,
-    plan::kinds,
-    plan_file::PlanFile,
-    run::{Options, run},
-    workload,
-};
+use matrixkv_sim::{fault::Fault, knobs::Knobs, plan::kinds, plan_file::PlanFile, run::Options, search::run, workload};
 use toml::{Table, Value};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -20,7 +13,7 @@ const MADE: &str = "<!-- `BLESS=1 cargo test --test runs reference` writes this 
 /// The sources that declare faults, and those that declare knobs. They are kept apart because both have a type
 /// `Damage`.
 const OF_FAULTS: &[&str] = &["src/fault", "src/knobs.rs", "src/world", "story/src/check/moment.rs"];
-const OF_KNOBS: &[&str] = &["src/knobs", "src/knobs.rs", "src/tools/workload"];
+const OF_KNOBS: &[&str] = &["src/knobs", "src/knobs.rs", "src/workload"];
 
 /// Returns the concatenated text of the given files and directories under `sim`.
 fn sources(paths: &[&str]) -> String {

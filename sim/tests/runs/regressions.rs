@@ -10,9 +10,9 @@ use matrixkv::planted::Bug;
 use matrixkv_sim::{
     bugs::{Finder, finders},
     knobs::Knobs,
-    mutants::may_break,
     plan_file::PlanFile,
-    run::{Options, Until, Verdict, run},
+    run::{Options, Until, Verdict},
+    search::{mutants::may_break, run},
 };
 
 use crate::support::share;

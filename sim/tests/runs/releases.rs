@@ -20,7 +20,8 @@ use matrixkv_sim::{
     foreign::TargetFile,
     plan::Profile,
     plan_file::PlanFile,
-    run::{Options, Verdict, run},
+    run::{Options, Verdict},
+    search::run,
 };
 
 use crate::support::share;

@@ -5,8 +5,8 @@ use matrixkv::{
     env::Disk as _,
 };
 use matrixkv_sim::{
-    engine::{path, powered},
     env::{SimDisk, Trace},
+    search::engine::{path, powered},
 };
 
 use crate::engines::commit;

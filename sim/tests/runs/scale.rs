@@ -1,6 +1,6 @@
 //! Checks that throughput grows with the number of nodes, under the simulator's cost model.
 
-use matrixkv_sim::scale::measure;
+use matrixkv_sim::bench::scale::measure;
 
 #[test]
 #[ignore = "long: run by `.ci/run`"]

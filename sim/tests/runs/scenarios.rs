@@ -6,10 +6,13 @@ use matrixkv::{probe, threshold};
 use matrixkv_sim::{
     fault::Fault,
     knobs::Knobs,
-    plan::{Plan, Profile},
+    plan::{LENGTH, Plan, Profile},
     plan_file::{PlanFile, check},
-    run::{LENGTH, Options, Verdict, run},
-    scenarios::{Coverage, DIRECTED, Length, Scenario, features},
+    run::{Options, Verdict},
+    search::{
+        run,
+        scenarios::{Coverage, DIRECTED, Length, Scenario, features},
+    },
 };
 
 use crate::support::{secs, share};

@@ -7,10 +7,11 @@ use std::{ops::Range, path::Path, sync::Mutex, time::Duration};
 use matrixkv::probe;
 use matrixkv_sim::{
     knobs::Knobs,
-    plan::{Plan, Profile},
+    plan::{LENGTH, Plan, Profile},
     plan_file::PlanFile,
     record::Counters,
-    run::{LENGTH, Options, Until, Verdict, run},
+    run::{Options, Until, Verdict},
+    search::run,
 };
 
 use crate::support::{busy, share};

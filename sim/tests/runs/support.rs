@@ -7,10 +7,10 @@ use matrixkv_sim::{
     fault::{AtProbe, EmptyFolder, Fault, Harm},
     history::{Function, Operation, Outcome, operations},
     knobs::{KeyShape, Knobs, LONG_DOWN_TIME, Links, PROPHET_NODES, Transport},
-    mutants::may_break,
     parallel::cores,
     plan::Plan,
-    run::{Options, Report, Until, Verdict, run},
+    run::{Options, Report, Until, Verdict},
+    search::{mutants::may_break, run},
 };
 
 /// The default length of a scenario.

@@ -7,7 +7,7 @@ use matrixkv_sim::{
     plan::{Plan, Profile},
     plan_file::PlanFile,
     record::Counters,
-    scenarios,
+    search::scenarios,
     target::Target,
     workload::Upgrades,
 };

@@ -12,8 +12,8 @@ use matrixkv::{
     migrate::format6::{FileKind, MigrationSourceFile, migrate},
 };
 use matrixkv_sim::{
-    engine::FOLDER,
     env::{SimDisk, Trace},
+    search::engine::FOLDER,
 };
 
 use super::powered;

@@ -1,4 +1,4 @@
-//! Tests the engine under power cuts, disk errors and kills: the [seeds](matrixkv_sim::engine) that a hunt runs, and
+//! Tests the engine under power cuts, disk errors and kills: the [seeds](matrixkv_sim::search::engine) that a hunt runs, and
 //! cases that those seeds miss.
 
 mod migration;
@@ -14,8 +14,8 @@ use matrixkv::{
 };
 use matrixkv_sim::{
     bugs::{Finder, found_by},
-    engine::{Rows, Victim, open_and_shrink, path, powered, rows},
     env::{SimDisk, Trace, run_seed},
+    search::engine::{Rows, Victim, open_and_shrink, path, powered, rows},
 };
 
 use crate::engines::{commit, open, power_cycle, put};

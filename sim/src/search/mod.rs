@@ -1,5 +1,17 @@
-//! The loop of every search. It runs the seeds of one or more targets on several threads, and divides the time among
-//! the targets.
+//! The search for bugs in MatrixKV itself. The tools for users, [`crate::testing`] and [`crate::chaos`], do not use it.
+//!
+//! This file has the loop of every search. It runs the seeds of one or more targets on several threads, and divides the
+//! time among the targets.
+
+mod drive;
+pub mod engine;
+pub mod explore;
+pub mod mutants;
+pub mod scenarios;
+mod seed;
+pub mod shrink;
+pub mod sweep;
+pub(crate) mod trial;
 
 use std::{
     collections::BTreeMap,
@@ -8,6 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use self::drive::run;
 use crate::interrupt::is_interrupted;
 
 /// What a run is assumed to cost until it ends. Otherwise all threads would start on the same target.

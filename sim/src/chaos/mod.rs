@@ -45,12 +45,13 @@ pub use self::{
 use crate::{
     check::Invariant,
     cluster::Cluster,
+    course::{demand_full_replication, read_all, under_faults},
     fault::Breakable,
     foreign::Protocol,
     interrupt,
     knobs::Knobs,
     plan::Plan,
-    run::{Recorded, Report, Verdict, demand_full_replication, judge, read_all, under_faults},
+    run::{Recorded, Report, Verdict, judge},
     target::Target,
 };
 

@@ -1,19 +1,19 @@
-//! Drives a simulated run: the workloads go through the [fault phases](super::course), and then through the phases in
+//! Drives a simulated run: the workloads go through the [fault phases](crate::course), and then through the phases in
 //! which the cluster has to settle.
 
-use super::{
-    course::{read_all, under_faults},
-    early, settle,
-};
+mod early;
+mod settle;
+
+use super::{seed::seed_arguments, trial};
 use crate::{
     check::Invariant,
     cluster::diagnosis,
+    course::{read_all, under_faults},
     fault::RudeClients,
     knobs::seeded_rng,
     nemesis::{Nemesis, Tasks},
     plan::Plan,
     run::{Options, Report, Until, compare_with_model, judge, run_course, start_nodes},
-    trial,
     workload::{self, Phase, Running, second},
     world::{State, World},
 };
@@ -24,13 +24,14 @@ const QUIET: f64 = 0.3;
 /// Runs a simulation with the simulator's own clients, on its own thread.
 pub fn run(options: Options) -> Report {
     let (plan, until) = (options.plan.clone(), options.until);
-    run_course(options, async move |world| {
+    let report = run_course(options, async move |world| {
         match until {
             Until::End => drive(&world, &plan).await,
             Until::FirstViolation => early::until_violated(&world, &plan, drive(&world, &plan)).await,
         }
         world.now()
-    })
+    });
+    Report { seed_arguments, ..report }
 }
 
 /// Starts the nodes, runs `plan`, and tears the world down.

@@ -48,7 +48,7 @@ macro_rules! of_three {
             nodes: 3,
             user: Some($user),
             network: $network,
-            files: include_bytes!(concat!("../../../../archives/", $name, ".tar.gz")),
+            files: include_bytes!(concat!("../../../archives/", $name, ".tar.gz")),
             content: Content::Digest($rows, $digest),
         }
     };
@@ -60,8 +60,8 @@ pub(super) const ARCHIVES: [Archive; 8] = [
         nodes: 4,
         user: None,
         network: "127.46.2",
-        files: include_bytes!("../../../../format6/killed.tar.gz"),
-        content: Content::Values(include_str!("../../../../format6/killed.json")),
+        files: include_bytes!("../../../format6/killed.tar.gz"),
+        content: Content::Values(include_str!("../../../format6/killed.json")),
     },
     of_three!("format11", "127.11.9", "reader", 157, "794e26912309b221"),
     of_three!("format12", "127.12.9", "reader", 250, "392a7c82ff2e69d4"),

@@ -4,7 +4,7 @@ use strum::VariantArray;
 
 use super::{Player, command};
 use crate::{
-    explore::mix::{any, pick},
+    search::explore::mix::{any, pick},
     story::{Filter, Kind, Pace},
 };
 

@@ -15,8 +15,8 @@ use crate::{history::Function, span};
 /// Maximum number of nodes of a store.
 const NODES_MAX: usize = 9;
 
-const ETCD: &str = include_str!("../../../targets/etcd.toml");
-const REDIS: &str = include_str!("../../../targets/redis.toml");
+const ETCD: &str = include_str!("../../targets/etcd.toml");
+const REDIS: &str = include_str!("../../targets/redis.toml");
 
 /// The built-in targets: a name, the text of a target file, and a line to append to it.
 const KNOWN: [(&str, &str, &str); 4] = [

@@ -13,11 +13,12 @@ use indicatif::{ProgressBar, ProgressStyle};
 use matrixkv::probe::{self, Probe};
 
 use crate::{
+    course::FAULTY_MINORITIES,
     interrupt::unless_interrupted,
-    plan::Profile,
+    plan::{LENGTH, Profile},
     record::{Counters, Reaches},
-    run::{FAULTY_MINORITIES, LENGTH, Options, Report, RunResult, Verdict, run},
-    search::for_each,
+    run::{Options, Report, RunResult, Verdict},
+    search::{for_each, run},
 };
 
 /// Number of seeds from which every kind of fault must have happened. If a profile has directed scenarios, only their

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use madsim::time::sleep;
 
-use super::course::demand_full_replication;
 use crate::{
     check::{Invariant, gauges, sums},
     cluster::{probe::eventually, verification, wait_until},
+    course::demand_full_replication,
     show,
     world::{State, World},
 };

@@ -3,7 +3,7 @@
 
 use super::{Player, command};
 use crate::{
-    explore::mix::{Move, any, pick, rare_kinds},
+    search::explore::mix::{Move, any, pick, rare_kinds},
     story::Filter,
 };
 

@@ -11,9 +11,10 @@ use std::{
 use super::{Options, cluster::ProcessCluster, nemesis, say};
 use crate::{
     cluster::Cluster,
+    course::under_faults,
     foreign::ForeignStore,
     history::{Event, EventType, Function, Value},
-    run::{Report, Verdict, under_faults},
+    run::{Report, Verdict},
     show, workload,
 };
 

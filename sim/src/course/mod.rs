@@ -1,9 +1,12 @@
 //! The phases of a run that simulated nodes and real processes share. Clients send requests while faults come and go.
 //! Then all faults are healed, the cluster converges, and every key is read through every node.
 
+mod liveness;
+
 use std::time::Duration;
 
-use super::liveness::{demand_service, wait_for_faulty_minority};
+pub(crate) use self::liveness::FAULTY_MINORITIES;
+use self::liveness::{demand_service, wait_for_faulty_minority};
 use crate::{
     check::Invariant,
     cluster::{Cluster, diagnosis, probe},

@@ -3,7 +3,7 @@
 use matrixkv::types::PeerRole;
 
 use super::{Player, command};
-use crate::explore::mix::{RequestKind, any, pick};
+use crate::search::explore::mix::{RequestKind, any, pick};
 
 /// The kinds of edits. The last two derive the new value from the old one.
 const EDITS: [&str; 5] = ["put", "keep", "remove", "append", "add"];

@@ -1,21 +1,10 @@
-//! A run with the simulator's own clients. [`crate::run`] re-exports these items.
+//! The run that a seed stands for.
 
-mod course;
-mod drive;
-mod early;
-mod liveness;
-mod settle;
-
-pub(crate) use course::{demand_full_replication, read_all, under_faults};
-pub use drive::run;
-pub(crate) use liveness::FAULTY_MINORITIES;
-
-pub use crate::scenarios::LENGTH;
 use crate::{
     knobs::Knobs,
     plan::{Plan, Profile},
     run::Options,
-    scenarios::{self, Length},
+    search::scenarios::{self, Length},
 };
 
 impl Options {
@@ -32,7 +21,7 @@ impl Options {
 }
 
 /// Returns the command-line arguments that reproduce exactly this run from its seed, if a built-in profile does.
-pub(crate) fn seed_arguments(knobs: &Knobs, plan: &Plan) -> Option<String> {
+pub(super) fn seed_arguments(knobs: &Knobs, plan: &Plan) -> Option<String> {
     let seed = knobs.seed;
     let draws = |(name, seconds): &(&str, Option<u64>)| {
         let profile: Profile = name.parse().expect("the built-in profiles are valid");

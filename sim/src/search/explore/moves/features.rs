@@ -2,7 +2,7 @@
 //! interleaved with other moves.
 
 use super::{Player, command};
-use crate::explore::mix::{any, pick};
+use crate::search::explore::mix::{any, pick};
 
 /// First letters for the names of primary locks. They sort between the keys, so a lock may fall into any shard.
 const PRIMARY_LOCKS: [&str; 4] = ["b", "f", "n", "u"];

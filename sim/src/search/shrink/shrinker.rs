@@ -7,7 +7,8 @@ use crate::{
     minimise::Case,
     parallel::find_first,
     plan::Plan,
-    run::{self, Report, Until, run},
+    run::{self, Report, Until},
+    search::run,
 };
 
 /// Limits on the effort spent shrinking.
