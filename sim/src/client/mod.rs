@@ -18,7 +18,10 @@ use matrixkv::{env::Platform, types::Rng};
 pub use self::outcome::{Error, Outcome, abandon_after, effect, has_failed};
 pub use crate::plan::fast_clocks;
 use crate::{
-    check::model::{FastClocks, Timing},
+    check::{
+        Invariant,
+        model::{FastClocks, Timing},
+    },
     cluster::Cluster,
     foreign::Program,
     knobs::{Clients, READERS, seeded_rng},
@@ -79,6 +82,20 @@ pub fn jobs<G: Cluster>(
         (number, work(client, index, seeded_rng(cluster.knobs().seed, &format!("{group} {index}"))))
     };
     cluster.knobs().numbers_of(group).enumerate().map(job).collect()
+}
+
+/// Runs an audit of the healed cluster with a new client, on the machine of the first final reader. Reports its error
+/// as a violation of `invariant`, and returns whether it passed.
+pub async fn audit<F: Future<Output = Result<(), String>> + Send + 'static>(
+    world: &World,
+    invariant: Invariant,
+    work: impl FnOnce(Client<World>) -> F + Send + 'static,
+) -> bool {
+    let (cluster, number) = (world.clone(), world.knobs().clients);
+    let result = world.spawn(number, async move { work(Client::new(cluster, number)).await }).await;
+    let Err(why) = result.unwrap_or_else(Err) else { return true };
+    world.record().violation(invariant, world.now(), format!("all faults are healed, and {why}"));
+    false
 }
 
 impl Client<World> {

@@ -2,7 +2,7 @@
 //! stopped. `KEYS`, `SCAN`, `DBSIZE` and scans without values must agree with a full scan, and `FLUSHDB` must leave
 //! none of the clients' keys.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use matrixkv::{
@@ -21,11 +21,10 @@ use crate::{
 /// The share of runs that end with `FLUSHDB`. In the others the rows stay for the last comparison of the replicas.
 const FLUSHING: f64 = 0.3;
 
-/// Checks these commands as client `number`, retrying until `until`. Fails with the last error if they are never
-/// served.
-pub async fn judge_all_keys<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
+/// Checks these commands in a healed cluster. Fails with the last error if they are not served in time.
+pub async fn judge_all_keys<G: Cluster>(mut client: Client<G>) -> Result<(), String> {
+    let (cluster, until) = (client.cluster.clone(), client.now() + G::SETTLES_WITHIN);
     let mut rng = seeded_rng(cluster.knobs().seed, "all keys");
-    let mut client = Client::new(cluster.clone(), number);
     let flush =
         rng.chance(FLUSHING).then(|| pick(&mut rng, &["FLUSHDB", "FLUSHALL", "FLUSHDB ASYNC", "FLUSHALL SYNC"]));
     loop {

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    client::{Client, Job, fast_clocks, jobs},
+    client::{Client, Job, audit, fast_clocks, jobs},
     cluster::Cluster,
     knobs::{Clients, Knobs, seeded_rng},
     plan::Plan,
@@ -85,15 +85,7 @@ impl Workload for Commands {
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if world.knobs().workloads.contains(&Clients::Commands) {
             phases.wait_for(Phase::Last).await;
-            let (number, until) = (world.knobs().clients, world.now() + World::SETTLES_WITHIN);
-            let judged = world.spawn(number, all_keys::judge_all_keys(world.clone(), number, until)).await;
-            if let Err(why) = judged.unwrap_or_else(Err) {
-                world.record().violation(
-                    Invariant::Converged,
-                    world.now(),
-                    format!("all faults are healed, and {why}"),
-                );
-            }
+            audit(&world, Invariant::Converged, all_keys::judge_all_keys).await;
         } else if self != Commands::default() {
             let generators = (0..Clients::Commands.count()).map(|index| {
                 let mut client = Client::of_watcher(&world);

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    client::{Client, Job, register::scan::read_group},
+    client::{Client, Job, audit, register::scan::read_group},
     cluster::Cluster,
     knobs::pick,
     plan::Plan,
@@ -76,10 +76,6 @@ impl Workload for Keys {
             madsim::task::spawn(burst::bursts(world.clone(), plan.end_at));
         }
         phases.wait_for(Phase::Read).await;
-        let (number, until) = (world.knobs().clients, world.now() + World::SETTLES_WITHIN);
-        let written = world.spawn(number, registers::write_all(world.clone(), number, until)).await;
-        if let Err(why) = written.unwrap_or_else(Err) {
-            world.record().violation(Invariant::Converged, world.now(), format!("all faults are healed, and {why}"));
-        }
+        audit(&world, Invariant::Converged, registers::write_all).await;
     }
 }

@@ -82,9 +82,10 @@ pub async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Re
     Ok(())
 }
 
-/// Writes a sample of registers from across their range, through each node in turn, retrying until `until`.
-pub async fn write_all<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
-    let (nodes, keys, mut client) = (cluster.nodes_up(), cluster.knobs().keys, Client::new(cluster, number));
+/// Writes a sample of registers from across their range, through each node of a healed cluster in turn.
+pub async fn write_all<G: Cluster>(mut client: Client<G>) -> Result<(), String> {
+    let (nodes, keys, until) =
+        (client.cluster.nodes_up(), client.cluster.knobs().keys, client.now() + G::SETTLES_WITHIN);
     for (key, node) in (0..keys).step_by(keys.div_ceil(READ_EVERYWHERE)).zip(nodes.iter().cycle()) {
         client.insist_on_write(*node, key, until).await?;
     }

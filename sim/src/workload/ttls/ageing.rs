@@ -27,10 +27,10 @@ const BETWEEN: &str = "ageing/split";
 /// The number of writes with an id that a key accepts in ten minutes before it needs overflow buckets.
 const ROW_IDS_MAX: usize = 256;
 
-/// Runs as client `number` in a fault-free cluster. Fails with the response that violates a guarantee.
-pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
+/// Must run in a fault-free cluster. Fails with the response that violates a guarantee.
+pub async fn age<G: Cluster>(client: Client<G>) -> Result<(), String> {
     let ids = ROW_IDS_MAX + 10;
-    let mut client = Timeline { began: cluster.now(), client: Client::new(cluster, number), requests: 0 };
+    let mut client = Timeline { began: client.now(), client, requests: 0 };
     let lease = format!("/kv/{LEASE}");
     client.demand(200, "PUT", &format!("{lease}?ttl=240s"), None, "lease").await?;
     client.demand(200, "PUT", KEPT, Some(ids + 1), "kept").await?;

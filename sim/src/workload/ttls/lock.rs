@@ -37,10 +37,10 @@ const REMOVED_WITHIN: Duration = Duration::from_secs(1);
 /// The polling interval.
 const STEP: Duration = Duration::from_millis(2);
 
-/// Runs as client `number` in a fault-free cluster. Fails with the request that still finds an expired lock.
-pub async fn watch_locks<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
-    let (rng, nodes) = (seeded_rng(cluster.knobs().seed, "locks"), cluster.nodes_up());
-    let mut locker = Locker { client: Client::new(cluster, number), rng, lock: Lock::default() };
+/// Must run in a fault-free cluster. Fails with the request that still finds an expired lock.
+pub async fn watch_locks<G: Cluster>(client: Client<G>) -> Result<(), String> {
+    let (rng, nodes) = (seeded_rng(client.cluster.knobs().seed, "locks"), client.cluster.nodes_up());
+    let mut locker = Locker { client, rng, lock: Lock::default() };
     for (turn, node) in nodes.iter().copied().enumerate() {
         let ttl = Duration::from_millis(locker.rng.between(1, 200));
         // The previous lock has expired, so this one must be granted.
@@ -158,7 +158,7 @@ impl<G: Cluster> Locker<G> {
         let path = format!("/kv/{UNREAD}?ttl={}ms", LONG.as_millis());
         match self.send(node, put(&path)).await?.status {
             200 => Ok(()),
-            status => Err(format!("the cluster is calm, and node{node} answers {status} to PUT {path}")),
+            status => Err(format!("node{node} answers {status} to PUT {path}")),
         }
     }
 
@@ -196,7 +196,7 @@ impl<G: Cluster> Locker<G> {
 
     async fn send(&mut self, node: usize, request: Request) -> Result<Response, String> {
         let outcome = self.client.exchange(node, &request).await;
-        outcome.map_err(|error| format!("the cluster is calm, and node{node} does not respond to {request}: {error}"))
+        outcome.map_err(|error| format!("node{node} does not respond to {request}: {error}"))
     }
 }
 

@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    client::fast_clocks,
-    cluster::{Cluster, probe::eventually},
+    client::{audit, fast_clocks},
+    cluster::probe::eventually,
     fault::witness_keys,
     knobs::{Clients, thresholds::FIRST_AGE},
     plan::Plan,
@@ -56,28 +56,15 @@ impl Workload for Ttls {
         .await;
         phases.wait_for(Phase::Read).await;
         if record.observer.model().is_calm_since(world.now()) {
-            self.watch_calm_cluster(&world).await;
+            let has_leases = world.knobs().workloads.contains(&Clients::Leases);
+            if has_leases && audit(&world, Invariant::Converged, lock::watch_locks).await {
+                record.count("runs whose locks ended on time", 1);
+            }
+            if self.ages && audit(&world, Invariant::Answer, ageing::age).await {
+                record.count("runs of twelve minutes", 1);
+            }
         }
         phases.wait_for(Phase::Commands).await;
         outage::check(&world, &plan, self.outage).await;
-    }
-}
-
-impl Ttls {
-    async fn watch_calm_cluster(self, world: &World) {
-        let record = world.record();
-        let number = world.knobs().clients;
-        if world.knobs().workloads.contains(&Clients::Leases) {
-            match world.spawn(number, lock::watch_locks(world.clone(), number)).await.unwrap_or_else(Err) {
-                Ok(()) => record.count("runs whose locks ended on time", 1),
-                Err(why) => record.violation(Invariant::Converged, world.now(), why),
-            }
-        }
-        if self.ages {
-            match world.spawn(number, ageing::age(world.clone(), number)).await.unwrap_or_else(Err) {
-                Ok(()) => record.count("runs of twelve minutes", 1),
-                Err(why) => record.violation(Invariant::Answer, world.now(), why),
-            }
-        }
     }
 }

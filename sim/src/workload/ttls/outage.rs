@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     check::Invariant,
     client::{
-        Client,
+        Client, audit,
         http::{Request, Response},
     },
     cluster::Cluster,
@@ -78,17 +78,14 @@ pub async fn check(world: &World, plan: &Plan, outage: Outage) {
     // Allow for the plan's clock faults. A shard never makes up for having once lagged behind, or run ahead of, a
     // majority of wall clocks.
     let forgiven = fast_clocks(plan).gain(Duration::ZERO, Duration::MAX);
-    let number = knobs.clients;
     let rng = seeded_rng(knobs.seed, "outage");
-    let world = world.clone();
-    let task = world.clone().spawn(number, async move {
-        let mut trial = Trial { client: Client::new(world.clone(), number), world: world.clone(), rng };
-        match trial.run(outage, forgiven).await {
-            Ok(()) => world.record().count("outages with checked TTLs and retries", 1),
-            Err(why) => world.record().violation(Invariant::Keys, world.now(), format!("after {outage:?}: {why}")),
-        }
-    });
-    task.await.expect("clients do not die");
+    let work = move |client: Client<World>| async move {
+        let mut trial = Trial { world: client.cluster.clone(), client, rng };
+        trial.run(outage, forgiven).await.map_err(|why| format!("after the outage {outage:?}: {why}"))
+    };
+    if audit(world, Invariant::Keys, work).await {
+        world.record().count("outages with checked TTLs and retries", 1);
+    }
 }
 
 struct Trial {
