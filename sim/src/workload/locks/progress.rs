@@ -13,6 +13,7 @@ use crate::{
         Cluster,
         call::{Call, encoded},
         probe::eventually,
+        retry,
     },
     world::World,
 };
@@ -33,22 +34,13 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// that program has acquired the lock.
 pub async fn wait(world: World) {
     let client = Client::of_watcher(&world).rust_client(0).with_retries(TIMEOUT);
-    let held = loop {
-        // A request without a response may still have taken the lock. The next attempt then finds it held.
-        match client.try_lock(AWAITED, ENDLESS_TTL).await {
-            Ok(held) => break held,
-            Err(_) => world.sleep(BACK_OFF.1).await,
-        }
-    };
-    let lock = loop {
-        match client.lock(AWAITED, WAITER_TTL).await {
-            Ok(lock) => break lock,
-            Err(_) => world.sleep(BACK_OFF.1).await,
-        }
-    };
+    // A request without a response may still have taken the lock. The next attempt then finds it held.
+    let held = retry(&world, Duration::MAX, BACK_OFF.1, || client.try_lock(AWAITED, ENDLESS_TTL)).await;
+    let lock = retry(&world, Duration::MAX, BACK_OFF.1, || client.lock(AWAITED, WAITER_TTL)).await;
     world.record().count("waiters that got a released lock", 1);
     drop(held);
-    let _ = lock.unlock().await;
+    // Any result is valid, because `release` keeps deleting the key until this task has finished.
+    let _ = lock.expect("the retries have no deadline").unlock().await;
 }
 
 /// Releases the lock of [`wait`] in the healed cluster, and checks that the waiter finishes.

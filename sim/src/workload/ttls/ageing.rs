@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::{
     client::{
         Client,
-        http::{Request, Response, WriteId},
+        http::{Request, Response},
     },
     cluster::Cluster,
     show,
@@ -32,39 +32,39 @@ pub async fn age<G: Cluster>(client: Client<G>) -> Result<(), String> {
     let ids = ROW_IDS_MAX + 10;
     let mut client = Timeline { began: client.now(), client, requests: 0 };
     let lease = format!("/kv/{LEASE}");
-    client.demand(200, "PUT", &format!("{lease}?ttl=240s"), None, "lease").await?;
-    client.demand(200, "PUT", KEPT, Some(ids + 1), "kept").await?;
-    let first = client.demand(200, "PUT", ONCE, Some(0), "first").await?;
+    client.demand(200, Request::new("PUT", format!("{lease}?ttl=240s"), "lease")).await?;
+    client.demand(200, write("PUT", KEPT, ids + 1, "kept")).await?;
+    let first = client.demand(200, write("PUT", ONCE, 0, "first")).await?.version();
     for id in 1..ids - 2 {
-        client.demand(200, "DELETE", ONCE, Some(id), "").await?;
+        client.demand(200, write("DELETE", ONCE, id, "")).await?;
     }
-    client.demand(200, "PUT", ONCE, Some(ids - 2), "late").await?;
-    client.demand(200, "DELETE", ONCE, Some(ids - 1), "").await?;
+    client.demand(200, write("PUT", ONCE, ids - 2, "late")).await?;
+    client.demand(200, write("DELETE", ONCE, ids - 1, "")).await?;
 
     client.wait_until(170).await;
-    client.demand(200, "POST", "/split", None, &format!(r#"{{"key":"{BETWEEN}"}}"#)).await?;
+    client.demand(200, Request::post("/split", serde_json::json!({ "key": BETWEEN }))).await?;
     client.wait_until(238).await;
-    client.demand(200, "GET", &lease, None, "").await?;
+    client.demand(200, Request::get(&lease)).await?;
     client.wait_until(240 + 2).await;
-    client.demand(404, "GET", &lease, None, "").await?;
+    client.demand(404, Request::get(&lease)).await?;
 
     client.wait_until(595).await;
-    let copy = client.demand(200, "PUT", ONCE, Some(0), "first").await?;
-    if copy.version() != first.version() {
-        return Err(format!(
-            "a write got the ETag {:?}, and its copy after ten minutes {:?}",
-            first.version(),
-            copy.version()
-        ));
+    let copy = client.demand(200, write("PUT", ONCE, 0, "first")).await?.version();
+    if copy != first {
+        return Err(format!("a write got the ETag {first:?}, and its copy after ten minutes {copy:?}"));
     }
-    client.demand(200, "PUT", ONCE, Some(ids - 2), "late").await?;
-    client.demand(404, "GET", ONCE, None, "").await?;
+    client.demand(200, write("PUT", ONCE, ids - 2, "late")).await?;
+    client.demand(404, Request::get(ONCE)).await?;
     client.wait_until(720).await;
-    let kept = client.demand(200, "GET", KEPT, None, "").await?;
+    let kept = client.demand(200, Request::get(KEPT)).await?;
     if kept.body != "kept" {
         return Err(format!("{KEPT} has the value {} after it has forgotten its write id", show::bytes(&kept.body)));
     }
-    client.demand(200, "PUT", ONCE, Some(ids), "after ten minutes").await.map(drop)
+    client.demand(200, write("PUT", ONCE, ids, "after ten minutes")).await.map(drop)
+}
+
+fn write(method: &str, path: &str, id: usize, body: &'static str) -> Request {
+    Request::new(method, path, body).with("idempotency-key", format!("id-{id}"))
 }
 
 struct Timeline<G: Cluster> {
@@ -80,18 +80,10 @@ impl<G: Cluster> Timeline<G> {
     }
 
     /// Sends a request to the next node in turn. Returns the response if it has `status`, and fails otherwise.
-    async fn demand(
-        &mut self,
-        status: u16,
-        method: &str,
-        path: &str,
-        id: Option<usize>,
-        body: &str,
-    ) -> Result<Response, String> {
+    async fn demand(&mut self, status: u16, request: Request) -> Result<Response, String> {
         self.requests += 1;
         let nodes = self.client.cluster.nodes_up();
-        let (node, id) = (nodes[self.requests % nodes.len()], id.map(|id| WriteId::IdempotencyKey(format!("id-{id}"))));
-        let request = Request::new(method, path, body.to_owned()).with_id(id.as_ref());
+        let node = nodes[self.requests % nodes.len()];
         let got = match self.client.exchange(node, &request).await {
             Ok(response) if response.status == status => return Ok(response),
             Ok(response) => response.to_string(),

@@ -40,7 +40,7 @@ const STEP: Duration = Duration::from_millis(2);
 /// Must run in a fault-free cluster. Fails with the request that still finds an expired lock.
 pub async fn watch_locks<G: Cluster>(client: Client<G>) -> Result<(), String> {
     let (rng, nodes) = (seeded_rng(client.cluster.knobs().seed, "locks"), client.cluster.nodes_up());
-    let mut locker = Locker { client, rng, lock: Lock::default() };
+    let mut locker = Locker { client, rng, granted: Duration::ZERO, ttl: Duration::ZERO };
     for (turn, node) in nodes.iter().copied().enumerate() {
         let ttl = Duration::from_millis(locker.rng.between(1, 200));
         // The previous lock has expired, so this one must be granted.
@@ -65,41 +65,27 @@ pub async fn watch_locks<G: Cluster>(client: Client<G>) -> Result<(), String> {
         locker.wait_for_end().await;
         locker.demand_gone(nodes[0], PATH).await?;
         locker.demand_unread_removed(change).await?;
-        let counter = format!("TTLs that ended on time after a {}", change.name());
+        let counter = format!("TTLs that ended on time after a {change}");
         locker.client.cluster.record().count(&counter, is_changed.into());
     }
     Ok(())
 }
 
 /// A change to the lock's shard. After the split the lock is in the right-hand shard, which the merge then absorbs.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 enum Change {
     Transfer,
     Split,
     Merge,
 }
 
-impl Change {
-    fn name(self) -> &'static str {
-        match self {
-            Change::Transfer => "transfer",
-            Change::Split => "split",
-            Change::Merge => "merge",
-        }
-    }
-}
-
-#[derive(Default)]
-struct Lock {
-    granted: Duration,
-    ttl: Duration,
-}
-
 struct Locker<G: Cluster> {
     client: Client<G>,
     rng: Rng,
-    /// The last lock that was granted.
-    lock: Lock,
+    /// When the last lock was granted, and its TTL.
+    granted: Duration,
+    ttl: Duration,
 }
 
 impl<G: Cluster> Locker<G> {
@@ -111,7 +97,7 @@ impl<G: Cluster> Locker<G> {
         if response.status == 412 && !self.is_over(sent) {
             response = self.send(node, put(&path)).await?;
         }
-        self.lock = Lock { granted: self.client.now(), ttl };
+        (self.granted, self.ttl) = (self.client.now(), ttl);
         match response.status {
             200 => Ok(()),
             status => Err(format!("node{node} answers {status} to PUT {path}, although the lock before is over")),
@@ -119,12 +105,12 @@ impl<G: Cluster> Locker<G> {
     }
 
     fn is_over(&self, at: Duration) -> bool {
-        self.client.timing_of(&[KEY.as_bytes()]).is_over(self.lock.granted, self.lock.ttl, at)
+        self.client.timing_of(&[KEY.as_bytes()]).is_over(self.granted, self.ttl, at)
     }
 
     async fn wait_for_end(&self) {
         let cluster = &self.client.cluster;
-        cluster.sleep((self.lock.granted + self.lock.ttl).saturating_sub(cluster.now())).await;
+        cluster.sleep((self.granted + self.ttl).saturating_sub(cluster.now())).await;
         while !self.is_over(cluster.now()) {
             cluster.sleep(STEP).await;
         }
@@ -148,7 +134,7 @@ impl<G: Cluster> Locker<G> {
     async fn demand_gone_since(&mut self, sent: Duration, node: usize, path: &str) -> Result<(), String> {
         let response = self.send(node, Request::get(path)).await?;
         if response.text().contains(OWNER) && self.is_over(sent) {
-            let (ttl, age) = (show::time(self.lock.ttl), show::time(sent - self.lock.granted));
+            let (ttl, age) = (show::time(self.ttl), show::time(sent - self.granted));
             return Err(format!("GET {path} through node{node} finds a lock with a TTL of {ttl} after {age}"));
         }
         Ok(())
@@ -167,8 +153,7 @@ impl<G: Cluster> Locker<G> {
         let (cluster, range) = (&self.client.cluster, KeyRange::of_key(UNREAD.as_bytes()));
         while !cluster.record().observer.model().rows.is_empty(&range) {
             if self.is_over(cluster.now().saturating_sub(REMOVED_WITHIN)) {
-                let age = show::time(cluster.now() - self.lock.granted);
-                let (ttl, change) = (show::time(LONG), change.name());
+                let (ttl, age) = (show::time(LONG), show::time(cluster.now() - self.granted));
                 return Err(format!("a key with a TTL of {ttl} is still there after {age} and a {change}"));
             }
             cluster.sleep(STEP).await;
