@@ -1,5 +1,6 @@
 //! Programs compete for one lock. Fencing tokens must increase, two programs may hold the lock at once only if a fast
-//! clock expired it, and no write under an older token may succeed after a newer grant.
+//! clock expired it, and no write under an older token may succeed after a newer grant. `unlock` must return
+//! whether the lock was still held.
 
 use std::{
     collections::BTreeMap,
@@ -88,8 +89,22 @@ impl Contest {
             }
             self.state().open.remove(&lock.token());
             if let Some(lock) = Arc::into_inner(lock).filter(|_| rng.chance(0.7)) {
-                let _ = lock.unlock().await;
+                self.unlock(lock, asked, ttl).await;
             }
+        }
+    }
+
+    /// Releases a lock that was requested at `asked`, and checks the result.
+    async fn unlock(&self, lock: Lock, asked: Duration, ttl: Duration) {
+        let (token, was_held, sent, newest) = (lock.token(), lock.is_held(), self.world.now(), self.state().newest);
+        let Ok(is_released) = lock.unlock().await else { return };
+        // A holder considers its lock lost a tenth of the TTL before the key can expire. Rely on half of that margin.
+        let now = self.world.now();
+        let is_unexpired = was_held && now - sent < ttl / 20 && self.clocks.gain(asked, now).is_zero();
+        if is_released && token < newest {
+            self.fail(format!("`unlock` of token {token} returns true after the grant of {newest}"));
+        } else if !is_released && is_unexpired {
+            self.fail(format!("`unlock` of token {token} returns false, although the lock cannot have expired"));
         }
     }
 
