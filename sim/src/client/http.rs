@@ -8,7 +8,7 @@ use http::HeaderMap;
 use matrixkv::client::http::Connection;
 use serde_json::Value;
 
-use super::{BACK_OFF, Client, Error, Outcome, abandon_after, outcome::in_time};
+use super::{BACK_OFF, Client, Error, Outcome, abandon_after, in_time};
 use crate::{cluster::Cluster, show};
 
 /// Maximum number of times that a write with an id is sent while its outcome is unknown.

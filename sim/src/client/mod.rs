@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use futures_util::future::BoxFuture;
 use matrixkv::{env::Platform, types::Rng};
 
-pub use self::outcome::{Error, Outcome, abandon_after, effect, has_failed};
+pub use self::outcome::{Error, Outcome, abandon_after, effect, has_failed, in_time};
 pub use crate::plan::fast_clocks;
 use crate::{
     check::{

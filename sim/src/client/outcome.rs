@@ -90,11 +90,7 @@ pub fn has_failed<T>(outcome: &Outcome<T>) -> bool {
 }
 
 /// Awaits `request`, and returns an unknown outcome if it takes longer than `timeout`.
-pub(super) async fn in_time<T>(
-    env: &Platform,
-    timeout: Duration,
-    request: impl Future<Output = Outcome<T>>,
-) -> Outcome<T> {
+pub async fn in_time<T>(env: &Platform, timeout: Duration, request: impl Future<Output = Outcome<T>>) -> Outcome<T> {
     within(env, timeout, request).await.unwrap_or_else(|| Err(Error::Unknown("no response in time".into())))
 }
 

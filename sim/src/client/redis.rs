@@ -7,8 +7,7 @@ use matrixkv::env::{ByteStream, Platform};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    Client, Error, Outcome,
-    outcome::in_time,
+    Client, Error, Outcome, in_time,
     resp::{Reply, encode, take},
 };
 use crate::cluster::{Cluster, login};

@@ -7,7 +7,7 @@ use crate::{
     client::{
         Client, Error, Outcome,
         http::{Request, Response},
-        outcome::in_time,
+        in_time,
         resp::Reply,
     },
     cluster::Cluster,

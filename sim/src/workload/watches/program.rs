@@ -23,7 +23,7 @@ impl Watcher {
         let Ok(mut events) = program.watch(keys, start).await else { return Ok(()) };
         (watch.watched.asked, watch.watched.began) = (asked, world.now());
         world.record().count("watches of the Rust client", 1);
-        while world.now() < until && self.due.get().is_none() {
+        while world.now() < until && self.signals.due.get().is_none() {
             match within(&self.env, GLANCE, events.event()).await {
                 Some(Ok(event)) => self.hear(watch, of_api(event))?,
                 Some(Err(_)) => break,

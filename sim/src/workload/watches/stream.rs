@@ -10,7 +10,10 @@ use matrixkv::{
     env::Platform,
 };
 
-use crate::cluster::call::Call;
+use crate::{
+    client::{Error, Outcome},
+    cluster::call::Call,
+};
 
 /// The body of a response with status 200.
 pub(super) struct Stream {
@@ -18,20 +21,14 @@ pub(super) struct Stream {
     parser: Parser,
 }
 
-/// The reason why a stream could not be opened.
-pub(super) struct Refusal {
-    /// The status of the response, if there was one.
-    pub status: Option<u16>,
-    pub why: String,
-}
-
-fn unanswered(error: impl ToString) -> Refusal {
-    Refusal { status: None, why: error.to_string() }
+fn unanswered(error: impl ToString) -> Error {
+    Error::Refused(error.to_string())
 }
 
 impl Stream {
-    /// Sends `call` to `address`, which may begin with a user's token.
-    pub async fn open(env: &Platform, address: &str, call: Call) -> Result<Stream, Refusal> {
+    /// Sends `call` to `address`, which may begin with a user's token. A watcher's requests are well-formed and
+    /// permitted, so the statuses 400 and 403 are invalid responses.
+    pub async fn open(env: &Platform, address: &str, call: Call) -> Outcome<Stream> {
         let (token, host) = address.rsplit_once('@').map_or((None, address), |(token, host)| (Some(token), host));
         let socket = env.connect(host).await.map_err(unanswered)?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(unanswered)?;
@@ -45,7 +42,11 @@ impl Stream {
         if head.status != 200 {
             let body = body.collect().await.map_err(unanswered)?.to_bytes();
             let why = format!("{} {}", head.status, String::from_utf8_lossy(&body).trim_end());
-            return Err(Refusal { status: Some(head.status.as_u16()), why });
+            return Err(if matches!(head.status.as_u16(), 400 | 403) {
+                Error::Invalid(why)
+            } else {
+                Error::Refused(why)
+            });
         }
         Ok(Stream { body, parser: Parser::default() })
     }

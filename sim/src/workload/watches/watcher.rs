@@ -15,7 +15,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use madsim::task::JoinHandle;
 use matrixkv::{
     api::watch::{Code, Event, EventWithResumeToken, Position},
     client::Client as Program,
@@ -23,17 +22,14 @@ use matrixkv::{
     types::{KeyRange, Rng},
 };
 
-use super::{
-    stream::{Refusal, Stream},
-    subject::Subject,
-};
+use super::{stream::Stream, subject::Subject};
 use crate::{
     check::{
         Invariant,
         reads::Read,
         watch::{Change, Heard, Watched, Wrong},
     },
-    client::{BACK_OFF, reserved::without_reserved},
+    client::{BACK_OFF, Error, in_time, reserved::without_reserved},
     cluster::Cluster,
     knobs::{pick, seeded_rng},
     show,
@@ -60,21 +56,21 @@ const STALL_MAX: Duration = Duration::from_secs(8);
 const QUEUE_PART: u64 = 4;
 const EVENT_GROWTH: u64 = 6;
 
-/// The watchers of a run.
-pub struct Watchers {
-    tasks: Vec<JoinHandle<()>>,
+/// The phase of the run, which all watchers share.
+#[derive(Default)]
+pub(super) struct Signals {
+    /// Whether each watcher must keep its connection until it is told to catch up. Resuming a watch reads its shards,
+    /// which would count as load.
+    pub stays: AtomicBool,
     /// The time up to which all changes must be received. It is set when the watchers are told to catch up.
-    due: Arc<OnceLock<Duration>>,
-    /// See [`Self::stay`].
-    stays: Arc<AtomicBool>,
+    pub due: OnceLock<Duration>,
 }
 
 pub(super) struct Watcher {
     pub world: World,
     pub env: Platform,
     pub rng: Rng,
-    pub due: Arc<OnceLock<Duration>>,
-    stays: Arc<AtomicBool>,
+    pub signals: Arc<Signals>,
     is_slow: bool,
     /// The bytes of events that a node keeps for one watcher.
     queue_bytes: u64,
@@ -91,41 +87,12 @@ pub(super) struct Watch {
     pub node: usize,
 }
 
-impl Watchers {
-    /// Starts `count` watchers. None starts a new watch after `end_at`.
-    pub fn start(world: &World, count: usize, end_at: Duration) -> Watchers {
-        let (due, stays) = (Arc::new(OnceLock::new()), Arc::new(AtomicBool::new(false)));
-        let start = |number| {
-            let (own, due, stays) = (world.clone(), due.clone(), stays.clone());
-            let mut rng = seeded_rng(world.knobs().seed, &format!("watcher {number}"));
-            let is_slow = number == 1 || rng.chance(0.2);
-            world.watcher().spawn(async move {
-                let queue_bytes = own.knobs().history_bytes_max() / QUEUE_PART;
-                Watcher { env: own.watcher_env(), world: own, rng, due, stays, is_slow, queue_bytes }.work(end_at).await
-            })
-        };
-        Watchers { tasks: (0..count).map(start).collect(), due, stays }
-    }
-
-    /// Makes each watcher keep its connection until it is told to catch up. Resuming a watch reads its shards, which
-    /// would count as load.
-    pub fn stay(&self) {
-        self.stays.store(true, Ordering::Relaxed);
-    }
-
-    /// Waits until each watcher has received all changes up to `now`, and has exited.
-    pub async fn catch_up(&mut self, now: Duration) {
-        self.due.get_or_init(|| now);
-        for task in self.tasks.drain(..) {
-            task.await.expect("clients do not die");
-        }
-    }
-}
-
-impl Drop for Watchers {
-    fn drop(&mut self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
-    }
+/// Runs watcher `number`, which starts no new watch after `end_at`. Must run on the watcher's machine.
+pub(super) async fn run(world: World, number: usize, signals: Arc<Signals>, end_at: Duration) {
+    let mut rng = seeded_rng(world.knobs().seed, &format!("watcher {number}"));
+    let is_slow = number == 1 || rng.chance(0.2);
+    let queue_bytes = world.knobs().history_bytes_max() / QUEUE_PART;
+    Watcher { env: world.watcher_env(), world, rng, signals, is_slow, queue_bytes }.work(end_at).await;
 }
 
 impl Watcher {
@@ -153,7 +120,7 @@ impl Watcher {
         }
         while !self.has_caught_up(watch).await? && self.world.now() < until {
             let away = pick(&mut self.rng, &[Duration::ZERO, BACK_OFF.1, BACK_OFF.1, BACK_OFF.1 * 8, STALL_MAX]);
-            let away = if self.due.get().is_some() { BACK_OFF.1 } else { away };
+            let away = if self.signals.due.get().is_some() { BACK_OFF.1 } else { away };
             self.world.sleep(self.rng.duration(BACK_OFF.0, BACK_OFF.0 + away)).await;
             let lasts = pick(&mut self.rng, &[20, 300, 3000, 3000, 20_000, 20_000]);
             let leaves_at = self.world.now() + self.rng.duration(Duration::ZERO, Duration::from_millis(lasts));
@@ -168,8 +135,8 @@ impl Watcher {
         watch.node = self.rng.below(world.knobs().nodes as u64) as usize;
         let (is_up, address) = (world.nodes_up().contains(&watch.node), world.client_address(watch.node));
         let opening = Stream::open(&self.env, &address, watch.subject.call(watch.position.token(), &mut self.rng));
-        let opened = within(&self.env, world.knobs().request_deadline + SILENCE_MAX, opening).await;
-        let ended = match opened.unwrap_or_else(|| Err(Refusal { status: None, why: "no answer in time".into() })) {
+        let opened = in_time(&self.env, world.knobs().request_deadline + SILENCE_MAX, opening).await;
+        let ended = match opened {
             Ok(stream) => {
                 match watch.position.decoded_token() {
                     Some(_) => world.record().count("watches resumed", 1),
@@ -177,8 +144,8 @@ impl Watcher {
                 }
                 self.read(watch, stream, leaves_at).await?
             }
-            Err(Refusal { status: Some(400 | 403), why }) if !world.lost_its_folder(watch.node) => return Err(why),
-            Err(Refusal { why, .. }) => Some(why),
+            Err(Error::Invalid(why)) if !world.lost_its_folder(watch.node) => return Err(why),
+            Err(error) => Some(error.to_string()),
         };
         match ended {
             Some(why) if is_up && world.model().is_calm_since(asked) => {
@@ -198,7 +165,7 @@ impl Watcher {
     ) -> Result<Option<String>, String> {
         let world = self.world.clone();
         let (mut heard_at, mut has_stalled) = (world.now(), false);
-        if self.is_slow && self.due.get().is_none() && self.rng.chance(0.4) {
+        if self.is_slow && self.signals.due.get().is_none() && self.rng.chance(0.4) {
             world.sleep(self.rng.duration(Duration::ZERO, STALL_MAX)).await;
             (heard_at, has_stalled) = (world.now(), true);
         }
@@ -207,7 +174,7 @@ impl Watcher {
         let mut messages_left = if self.rng.chance(0.3) { self.rng.between(1, 12) } else { u64::MAX };
         let mut leaves_at = leaves_at.max(world.now() + if has_stalled { GLANCE } else { Duration::ZERO });
         while self.must_stay() || messages_left > 0 && world.now() < leaves_at {
-            if self.due.get().is_some() {
+            if self.signals.due.get().is_some() {
                 leaves_at = leaves_at.min(heard_at + GLANCE);
             }
             let Some(next) = within(&self.env, GLANCE, stream.next()).await else {
@@ -250,7 +217,7 @@ impl Watcher {
     }
 
     fn must_stay(&self) -> bool {
-        self.stays.load(Ordering::Relaxed) && self.due.get().is_none()
+        self.signals.stays.load(Ordering::Relaxed) && self.signals.due.get().is_none()
     }
 
     pub fn hear(&self, watch: &mut Watch, event: Event) -> Result<(), String> {
@@ -277,7 +244,7 @@ impl Watcher {
 
     /// Checks the events so far. Returns true if the run is over and the watch has received all its changes.
     async fn has_caught_up(&self, watch: &Watch) -> Result<bool, String> {
-        let (world, due) = (&self.world, self.due.get().copied());
+        let (world, due) = (&self.world, self.signals.due.get().copied());
         let judged = watch.watched.judge(&world.model(), due.unwrap_or_default());
         let behind = match judged {
             Err(Wrong::Event(why)) => return Err(why),
@@ -292,12 +259,13 @@ impl Watcher {
                 Err(why) => why,
             },
         };
-        match due.is_some_and(|due| world.now() > due + CATCHING_UP_MAX) {
-            true => {
-                Err(format!("{} after the last request it has not caught up: {behind}", show::time(CATCHING_UP_MAX)))
-            }
-            false => Ok(false),
+        if due.is_some_and(|due| world.now() > due + CATCHING_UP_MAX) {
+            return Err(format!(
+                "{} after the last request it has not caught up: {behind}",
+                show::time(CATCHING_UP_MAX)
+            ));
         }
+        Ok(false)
     }
 
     /// Compares the events with a scan, and fails with the first difference. Only a watch with an initial list knows
