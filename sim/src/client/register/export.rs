@@ -2,7 +2,7 @@
 //! and moves. All pages come from a snapshot taken for the first one, so the history records a get of each key during
 //! that first request.
 
-use std::{collections::BTreeMap, ops::Range, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::{
     client::{
@@ -12,12 +12,12 @@ use matrixkv::{
     types::KeyRange,
 };
 
-use super::ttl;
+use super::{Operation, ttl};
 use crate::{
     check::reads::Read,
     client::{Client, Error, Outcome, http::Request, reserved::without_reserved},
     cluster::Cluster,
-    history::{Event, EventType, Function, Value},
+    history::{EventType, Value},
 };
 
 type Rows = BTreeMap<String, String>;
@@ -51,12 +51,11 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
     let (cluster, mut rows) = (client.cluster.clone(), Rows::new());
     let (record, from, sent) = (cluster.record(), cluster.knobs().key(first), cluster.now());
     let opening = page(client, node, &escape(from.as_bytes()), None).await?;
-    let moment = sent..cluster.now();
-    let mut read = Read::new(format!("an export through node{node}"), sent..=moment.end, KeyRange::all());
+    let received = cluster.now();
+    let mut read = Read::new(format!("an export through node{node}"), sent..=received, KeyRange::all());
     read.is_one_moment = true;
     note_rows(&mut read, &opening);
-    add(&mut rows, from.as_bytes(), &opening, &opening.end)
-        .map_err(|why| Error::Invalid(format!("a page that {why}")))?;
+    add(&mut rows, from.as_bytes(), &opening, &opening.end)?;
     let (mut next, mut pauses) = (opening.next, 0..PAUSES);
     let mut failure = None;
     while let Some(Next { from, view }) = &next {
@@ -65,8 +64,7 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
         }
         let later = page(client, node, from, Some(view)).await;
         let Ok(later) = later.map_err(|why| failure = Some(why)) else { break };
-        add(&mut rows, &exact(from), &later, &opening.end)
-            .map_err(|why| Error::Invalid(format!("a page that {why}")))?;
+        add(&mut rows, &exact(from), &later, &opening.end)?;
         note_rows(&mut read, &later);
         record.count("later pages of exports", 1);
         next = later.next;
@@ -79,26 +77,13 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
     let end = exact(&end);
     let keys = (first..cluster.knobs().keys).map(|key| cluster.knobs().key(key));
     for key in keys.take_while(|key| end.is_empty() || key.as_bytes() < &end[..]) {
-        write_down(client, node, &moment, rows.remove(&key), key);
+        let (process, get) = (client.new_process(), Operation::get(key));
+        let invocation = get.event(process, EventType::Invoke, Some(node), Value::Text(None), sent);
+        let completion = get.event(process, EventType::Ok, Some(node), Value::Text(rows.remove(&get.key)), received);
+        record.operation_earlier(invocation, completion);
     }
     record.count("exports done", failure.is_none().into());
     failure.map_or(Ok(()), Err)
-}
-
-fn write_down(
-    client: &mut Client<impl Cluster>,
-    node: usize,
-    moment: &Range<Duration>,
-    found: Option<String>,
-    key: String,
-) {
-    let (process, node) = (client.new_process(), Some(node as u64));
-    let time = moment.start.as_nanos() as u64;
-    let asked =
-        Event { process, event_type: EventType::Invoke, f: Function::Get, key, value: Value::Text(None), time, node };
-    let time = moment.end.as_nanos() as u64;
-    let answered = Event { event_type: EventType::Ok, value: Value::Text(found), time, ..asked.clone() };
-    client.cluster.record().operation_earlier(asked, answered);
 }
 
 /// Adds all rows of `page` to `read`, not only the registers, because the model knows the keys of all workloads.
@@ -119,23 +104,24 @@ fn plain(escaped: &str) -> String {
 
 /// Checks the order and range of a page that begins at `from`, and adds its rows to `rows`. The export ends at the
 /// escaped key `end`.
-fn add(rows: &mut Rows, from: &[u8], page: &Page, end: &str) -> Result<(), String> {
+fn add(rows: &mut Rows, from: &[u8], page: &Page, end: &str) -> Outcome<()> {
     // The key range of etcd's API may become reserved between two pages. An end key inside that range then changes to
     // the end of the keyspace.
     let clients_end = |end| without_reserved(KeyRange { start: Vec::new(), end: exact(end) });
     if clients_end(&page.end) != clients_end(end) {
-        return Err(format!("ends at {end:?}, and in a later page at {:?}", page.end));
+        return Err(Error::Invalid(format!("an export that ends at {end:?}, and in a later page at {:?}", page.end)));
     }
     // Compare raw bytes. A bound need not be UTF-8, and the replacement character sorts before four-byte characters.
     let end = exact(page.next.as_ref().map_or(end, |next| &next.from));
     // Earlier pages have ended before `from`.
     let mut least = from.to_vec();
     for line in page.rows.lines() {
-        let (key, value) = line.split_once('\t').ok_or_else(|| format!("has a line without a TAB: {line:?}"))?;
+        let (key, value) =
+            line.split_once('\t').ok_or_else(|| Error::Invalid(format!("{line:?}, which has no TAB")))?;
         let (bytes, key) = (exact(key), plain(key));
         let is_in_range = least <= bytes && (end.is_empty() || bytes < end);
         if !is_in_range {
-            return Err(format!("returns {key:?} out of order or out of range"));
+            return Err(Error::Invalid(format!("a page that returns {key:?} out of order or out of range")));
         }
         rows.insert(key, plain(value));
         least = [&bytes[..], &[0]].concat();

@@ -69,6 +69,12 @@ impl Operation {
         }
     }
 
+    /// Returns an event of this operation for the history.
+    fn event(&self, process: u64, event_type: EventType, node: Option<usize>, value: Value, time: Duration) -> Event {
+        let (time, node) = (time.as_nanos() as u64, node.map(|node| node as u64));
+        Event { process, event_type, f: self.f, key: self.key.clone(), value, time, node }
+    }
+
     fn request(&self) -> Request {
         let (key, value) = (&self.key, self.value.clone().unwrap_or_default());
         let put = |query: &str| Request::new("PUT", key_path(key.as_bytes()) + query, value.clone());
@@ -221,7 +227,6 @@ impl<G: Cluster> Client<G> {
     }
 
     fn record_event(&self, process: u64, event_type: EventType, node: usize, operation: &Operation, value: Value) {
-        let (f, key, time) = (operation.f, operation.key.clone(), self.now().as_nanos() as u64);
-        self.cluster.record().event(Event { process, event_type, f, key, value, time, node: Some(node as u64) });
+        self.cluster.record().event(operation.event(process, event_type, Some(node), value, self.now()));
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     check::Invariant,
     client::{Client, Outcome},
     cluster::Cluster,
-    history::{Event, EventType, Function, Value},
+    history::{EventType, Function, Value},
     show,
 };
 
@@ -24,15 +24,9 @@ pub fn record_expiry(client: &mut Client<impl Cluster>, operation: &Operation) {
     let Some(ttl) = operation.ttl else { return };
     let now = client.cluster.now();
     let earliest = ttl.saturating_sub(client.clocks.gain(now, now + ttl));
-    let event = Event {
-        process: client.new_process(),
-        event_type: EventType::Invoke,
-        f: Function::Cas,
-        key: operation.key.clone(),
-        value: Value::Pair([operation.value.clone(), None]),
-        time: (now + earliest).as_nanos() as u64,
-        node: None,
-    };
+    let expiry = Operation::new(Function::Cas, operation.key.clone(), None);
+    let values = Value::Pair([operation.value.clone(), None]);
+    let event = expiry.event(client.new_process(), EventType::Invoke, None, values, now + earliest);
     client.cluster.record().event_later(event);
 }
 
