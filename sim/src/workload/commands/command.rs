@@ -54,6 +54,8 @@ enum Shape {
 /// The context needed to interpret a reply.
 #[derive(Clone, Copy)]
 pub(super) struct Reading {
+    /// When the request was sent, and when its reply was received.
+    pub times: (Duration, Duration),
     /// The version of the protocol.
     pub version: u8,
     /// How far the node's clock may have advanced since the connection requested its time.

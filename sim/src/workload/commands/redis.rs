@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::{
     Kind,
-    command::{Command, Reading},
-    conversation::{Batch, Expects, Line, Watched},
+    command::Reading,
+    conversation::{Batch, Expects, Line},
     worker::{Exchange, Keys, Worker},
     wrong,
 };
@@ -93,33 +93,41 @@ impl<G: Cluster> Worker<G> {
             };
             let received = self.client.now();
             let passed = received - sent + self.client.clocks.gain(sent, received);
-            let reading = Reading { version: connection.version, passed };
+            let reading = Reading { times: (sent, received), version: connection.version, passed };
             if let Expects::Hello(version) = line.expects {
                 connection.version = version;
             }
-            is_usable &= self.record_line(keys, line, reply, (sent, received), reading);
+            is_usable &= self.record_line(keys, line, reply, reading);
         }
         is_usable
     }
 
     /// Records the reply to one line. Returns whether the connection is in the state that later lines expect.
-    fn record_line(
-        &mut self,
-        keys: &Keys,
-        Line { words, expects }: Line,
-        reply: Outcome<Reply>,
-        times: (Duration, Duration),
-        reading: Reading,
-    ) -> bool {
-        let request = shown(&words);
-        match expects {
+    fn record_line(&mut self, keys: &Keys, line: Line, reply: Outcome<Reply>, reading: Reading) -> bool {
+        let (request, times) = (shown(&line.words), reading.times);
+        match line.expects {
             Expects::Keys(command) => {
                 let exchange = Exchange::new(times, request, reply, |reply| command.claims(reply, reading));
                 self.record(keys, exchange, Guard::None, command.actions);
                 true
             }
             Expects::Exec(commands, watched) => {
-                self.record_exec(keys, commands, watched, reply, times, reading);
+                let number = watched.as_ref().map(|watched| watched.number);
+                let aborted = number
+                    .filter(|_| matches!((&reply, reading.version), (Ok(Reply::List(None)), 2) | (Ok(Reply::Null), 3)));
+                let queued: Vec<_> = commands.iter().map(|command| shown(&command.words)).collect();
+                let claims = |reply: &Reply| match reply {
+                    Reply::List(Some(replies)) if replies.len() == commands.len() => {
+                        let claims =
+                            commands.iter().zip(replies).map(|(command, reply)| command.claims(reply, reading));
+                        Some(claims.collect::<Option<Vec<_>>>()?.concat())
+                    }
+                    _ => aborted.map(|_| Vec::new()),
+                };
+                let exchange = Exchange::new(times, format!("MULTI; {}; EXEC", queued.join("; ")), reply, claims);
+                let reads = watched.into_iter().flat_map(|watched| watched.slots).map(|slot| (slot, Action::Read));
+                let actions = commands.into_iter().flat_map(|command| command.actions).chain(reads).collect();
+                self.record(keys, exchange, aborted.map_or(Guard::Exec(number), Guard::Aborted), actions);
                 true
             }
             Expects::Watch(slot, number) => {
@@ -135,32 +143,6 @@ impl<G: Cluster> Worker<G> {
                 exchange.outcome.is_ok() || self.record(keys, exchange, Guard::None, Vec::new())
             }
         }
-    }
-
-    fn record_exec(
-        &mut self,
-        keys: &Keys,
-        commands: Vec<Command>,
-        watched: Option<Watched>,
-        reply: Outcome<Reply>,
-        times: (Duration, Duration),
-        reading: Reading,
-    ) {
-        let number = watched.as_ref().map(|watched| watched.number);
-        let aborted =
-            number.filter(|_| matches!((&reply, reading.version), (Ok(Reply::List(None)), 2) | (Ok(Reply::Null), 3)));
-        let queued: Vec<_> = commands.iter().map(|command| shown(&command.words)).collect();
-        let claims = |reply: &Reply| match reply {
-            Reply::List(Some(replies)) if replies.len() == commands.len() => {
-                let claims = commands.iter().zip(replies).map(|(command, reply)| command.claims(reply, reading));
-                Some(claims.collect::<Option<Vec<_>>>()?.concat())
-            }
-            _ => aborted.map(|_| Vec::new()),
-        };
-        let exchange = Exchange::new(times, format!("MULTI; {}; EXEC", queued.join("; ")), reply, claims);
-        let reads = watched.into_iter().flat_map(|watched| watched.slots).map(|slot| (slot, Action::Read));
-        let actions = commands.into_iter().flat_map(|command| command.actions).chain(reads).collect();
-        self.record(keys, exchange, aborted.map_or(Guard::Exec(number), Guard::Aborted), actions);
     }
 
     /// Sends bytes that leave the connection unusable. They must not write any key.
