@@ -13,7 +13,11 @@ use matrixkv_sim::{
     workload::{Backups, Transactions},
 };
 
-use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
+use crate::support::*;
+
+fn kill_leader(n: u32) -> Kill {
+    Kill { node: Target::Leader(n.into()), down: secs(1) }
+}
 
 /// Exercises `backup` on a cluster that has a user and a changed setting, while shards split and leaders are killed.
 #[test]
@@ -26,10 +30,7 @@ pub fn a_restored_cluster_equals_its_backup() {
     });
     let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
     let setting = Configure { key: "max-snapshot-count".into(), value: "7".into(), is_invalid: false };
-    let mut plan = Plan::empty(secs(24)).with(secs(4), setting);
-    for n in 0..3 {
-        plan = plan.with(secs(7 + 4 * n), Kill { node: Target::Leader(n), down: secs(1) });
-    }
+    let plan = Plan::empty(secs(24)).with(secs(4), setting).every(secs(7), secs(4), 3, kill_leader);
     let report = must_hold(knobs, plan);
     at_least(&report, "backups restored", 1);
     assert!(report.counters.reaches("HTTP serves POST /import").runs > 0, "{report}");
@@ -45,8 +46,7 @@ pub fn a_chain_of_increments_restores_exactly() {
         ..Backups::default()
     });
     let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
-    let report =
-        must_hold(knobs, Plan::empty(secs(20)).with(secs(12), Kill { node: Target::Leader(0), down: secs(1) }));
+    let report = must_hold(knobs, Plan::empty(secs(20)).with(secs(12), kill_leader(0)));
     at_least(&report, "backups restored", 1);
 }
 
@@ -59,11 +59,7 @@ pub fn each_point_of_a_continuous_backup_shows_its_cut() {
     let mut knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
     knobs.set(Backups { backs_up: true, follows: true, ..Backups::default() });
     Transactions::add_to(&mut knobs, millis(300));
-    let mut plan = Plan::empty(secs(24));
-    for n in 0..3 {
-        plan = plan.with(secs(7 + 5 * n), Kill { node: Target::Leader(n), down: secs(1) });
-    }
-    let report = must_hold(knobs, plan);
+    let report = must_hold(knobs, Plan::empty(secs(24)).every(secs(7), secs(5), 3, kill_leader));
     at_least(&report, "points compared with a full backup", 1);
     at_least(&report, "backups restored", 1);
 }

@@ -1,7 +1,7 @@
 //! Checks that connections and routes recover without intervention. Each name resolution or single-link fault is
 //! repeated at the end of its run, where its recovery time is checked.
 
-use crate::support::{at_least, everywhere, millis, must_hold, secs};
+use crate::support::*;
 use matrixkv_sim::{
     fault::{BadNames, CutLink, Fault, NamesDo},
     knobs::{Knobs, Links, Transport},

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::support::{self, LENGTH, busy, crowd, empty_folder, everywhere, millis, moving, patient, repeated, secs};
+use crate::support::{self, *};
 use matrixkv::types::TraceEvent;
 use matrixkv_sim::{
     check::Moment,
@@ -12,7 +12,7 @@ use matrixkv_sim::{
         Fault, Harm, Isolate, Kill, KillLoop, PowerLoss, PowerLossAll, Reset, Worse,
     },
     history::Function,
-    knobs::{KeyShape, Knobs, Transport},
+    knobs::{KeyShape, Knobs, Links, Transport},
     plan::{Failing, Plan},
     run::Report,
     target::Target,
@@ -29,6 +29,11 @@ fn must_hold(knobs: Knobs, plan: Plan, kind: &str, times: u64) -> Report {
 /// Returns knobs for many clients that contend on few keys.
 fn few_keys(seed: u64) -> Knobs {
     Knobs { keys: 6, shards: 3, key_shape: KeyShape::Short, ..crowd(patient(busy(seed))) }
+}
+
+/// Adds faults that isolate one leader after another, so that nodes vote.
+fn with_elections(plan: Plan) -> Plan {
+    plan.every(millis(6500), secs(3), 8, |n| Isolate { node: Target::Leader(n.into()), lasts: millis(1500) })
 }
 
 /// No entry is applied twice, and no acknowledged write is lost. Aims at linearizability and identical replicas. Seen
@@ -50,11 +55,7 @@ pub fn power_lost_right_after_a_vote() {
             let (delay, lasts) = (millis(n as u64 / 4), millis(300));
             AtMoment { moment: Moment::Voted, delay, victim: None, harm: Harm::PowerLoss, lasts }
         };
-        let mut plan = repeated(secs(6), millis(1500), 16, crash);
-        for n in 0..8 {
-            plan = plan.with(millis(6500 + 3000 * n), Isolate { node: Target::Leader(n), lasts: millis(1500) });
-        }
-        must_hold(busy(seed), plan, "at-moment", 10);
+        must_hold(busy(seed), with_elections(repeated(secs(6), millis(1500), 16, crash)), "at-moment", 10);
     }
 }
 
@@ -69,11 +70,7 @@ fn power_lost_inside_the_commit_of_a_vote() {
             let harm = Harm::ArmedCrash(1 + u64::from(n) % 3);
             AtMoment { moment: Moment::Voting, delay: Duration::ZERO, victim: None, harm, lasts: millis(300) }
         };
-        let mut plan = repeated(secs(6), millis(1200), 20, crash);
-        for n in 0..8 {
-            plan = plan.with(millis(6500 + 3000 * n), Isolate { node: Target::Leader(n), lasts: millis(1500) });
-        }
-        must_hold(busy(seed), plan, "at-vote", 12);
+        must_hold(busy(seed), with_elections(repeated(secs(6), millis(1200), 20, crash)), "at-vote", 12);
     }
 }
 
@@ -142,13 +139,10 @@ pub fn a_node_dies_at_every_moment_of_its_start() {
 #[ignore = "long: run by `.ci/run`"]
 pub fn power_lost_at_every_durable_step_of_a_start() {
     let knobs = Knobs { disk_latency: (millis(1), millis(2)), ..busy(108) };
-    let mut plan = Plan::empty(LENGTH);
-    for n in 0..30 {
-        let (at, node) = (secs(6) + millis(1000) * n, Target::Node(n as usize % 4));
-        plan = plan.with(at, Kill { node, down: millis(100) });
-        let crash = ArmedCrash { node, operation: 1 + u64::from(n), down: millis(50) };
-        plan = plan.with(at + millis(103), crash);
-    }
+    let node = |n: u32| Target::Node(n as usize % 4);
+    let crash = |n| ArmedCrash { node: node(n), operation: 1 + u64::from(n), down: millis(50) };
+    let plan = repeated(secs(6), secs(1), 30, |n| Kill { node: node(n), down: millis(100) });
+    let plan = plan.every(millis(6103), secs(1), 30, crash);
     must_hold(knobs, plan, "armed-crash", 20);
 }
 
@@ -209,14 +203,10 @@ pub fn one_way_cuts() {
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_storm_of_duplicate_and_late_envelopes() {
     let knobs = Knobs { think_max: millis(200), ..few_keys(57) };
-    let mut links = knobs.links;
-    links.loss = 0.3;
-    links.duplicate = 0.3;
-    links.late = 0.2;
-    links.late_by = secs(1);
+    let links = Links { loss: 0.3, duplicate: 0.3, late: 0.2, late_by: secs(1), ..knobs.links };
     let storm = BadLinks { kind: Worse::Duplicate, links, lasts: secs(20) };
-    let kill = |n: u64| Kill { node: Target::Leader(n), down: millis(300) };
-    let plan = (0..4).fold(Plan::empty(LENGTH).with(secs(6), storm), |plan, n| plan.with(secs(8 + 4 * n), kill(n)));
+    let kill = |n: u32| Kill { node: Target::Leader(n.into()), down: millis(300) };
+    let plan = Plan::empty(LENGTH).with(secs(6), storm).every(secs(8), secs(4), 4, kill);
     let report = must_hold(knobs, plan, "duplicate", 1);
     support::at_least(&report, "requests that came twice", 30);
     support::at_least(&report, "messages lost", 1500);
@@ -291,11 +281,9 @@ pub fn broken_connections_change_no_leader() {
     for (seed, transport) in [(53, datagrams), (153, streams), (156, streams), (161, streams)] {
         let knobs = Knobs { nodes: 6, starts: vec![secs(0); 6], transport, ..patient(moving(seed)) };
         let reset = |n: u32| Reset { a: 2 + n as usize % 4, b: 2 + (n as usize + 1 + n as usize / 4 % 3) % 4 };
-        let mut plan = repeated(secs(19), millis(400), 16, reset);
-        for node in 0..2 {
-            plan = plan.with(secs(6), Drain { node, lasts: secs(23) });
-            plan = plan.with(secs(14), Kill { node: Target::Node(node), down: secs(15) });
-        }
+        let plan = repeated(secs(19), millis(400), 16, reset)
+            .with_all(secs(6), [0, 1].map(|node| Drain { node, lasts: secs(23) }))
+            .with_all(secs(14), [0, 1].map(|node| Kill { node: Target::Node(node), down: secs(15) }));
         let report = must_hold(knobs, plan, "reset", 16);
         assert_eq!(report.counters.get("leaders that changed after a reset"), 0, "{report}");
     }

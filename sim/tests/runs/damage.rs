@@ -12,7 +12,7 @@ use matrixkv_sim::{
     target::Target,
 };
 
-use crate::support::{at_least, busy, millis, must_hold, secs};
+use crate::support::*;
 
 const COLD_SEED: u64 = 1_798_744_755_153;
 

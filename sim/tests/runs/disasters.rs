@@ -10,7 +10,7 @@ use matrixkv_sim::{
     search::run,
 };
 
-use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting};
+use crate::support::*;
 
 /// Aims at `stopped` and `access`. Seen to fail with the planted bug `recover-from-own-knowledge`.
 #[test]

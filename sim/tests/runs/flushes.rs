@@ -9,7 +9,7 @@ use matrixkv_sim::{
     target::Target,
 };
 
-use crate::support::{at_least, busy, eager, millis, must_hold, passes, secs, splitting};
+use crate::support::*;
 
 /// Shard stats are computed from row headers, regardless of where the values are stored.
 #[test]

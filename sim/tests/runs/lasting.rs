@@ -12,7 +12,7 @@ use matrixkv_sim::{
     workload::Damage,
 };
 
-use crate::support::{at_least, millis, must_hold, secs};
+use crate::support::*;
 
 fn knobs(fault: LastingFault) -> Knobs {
     Knobs { lasting_fault: Some(fault), ..Knobs::draw_lasting(1) }

@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use crate::support::{
-    LENGTH, at_least, busy, crowd, everywhere, millis, must_hold, patient, repeated, secs, splitting,
-};
+use crate::support::*;
 use matrixkv_sim::{
     fault::{BadLinks, CutPair, Fault, Flapping, Isolate, Kill, Reset, Stranger, Swizzle, Who, Worse},
     knobs::{Knobs, Transport},
@@ -17,10 +15,9 @@ use matrixkv_sim::{
 /// served during the cut.
 fn served_without(pairs: &[(usize, usize)], from: Duration) -> Plan {
     let lasts = secs(10);
-    let cut = |plan: Plan, (a, b): &(usize, usize)| plan.with(from, CutPair { a: *a, b: *b, lasts });
+    let cuts = pairs.iter().map(|&(a, b)| CutPair { a, b, lasts });
     // Allow time for elections, since the initial leaders may be unable to reach a majority.
-    let plan = pairs.iter().fold(Plan::empty(LENGTH), cut);
-    plan.must_serve(from + secs(3), from + lasts)
+    Plan::empty(LENGTH).with_all(from, cuts).must_serve(from + secs(3), from + lasts)
 }
 
 /// A bridge partition: two pairs of nodes cannot reach each other, but both reach the fifth node. Aims at liveness.
@@ -56,9 +53,9 @@ pub fn links_that_flap_at_the_period_of_elections() {
     for seed in [15, 115] {
         let knobs = everywhere(seed);
         let (every, lasts) = (knobs.election_timeout(), secs(14));
-        let flap = |plan: Plan, a: usize| plan.with(secs(12), Flapping { a, b: 4, every, lasts });
+        let flaps = (0..4).map(|a| Flapping { a, b: 4, every, lasts });
         let serve = |plan: Plan, from| plan.must_serve(secs(from), secs(from + 2));
-        let plan = (14..26).step_by(2).fold((0..4).fold(Plan::empty(LENGTH), flap), serve);
+        let plan = (14..26).step_by(2).fold(Plan::empty(LENGTH).with_all(secs(12), flaps), serve);
         let report = must_hold(knobs, plan);
         at_least(&report, "fault flapping", 4);
     }
@@ -126,8 +123,7 @@ fn reads_on_a_leader_that_has_committed_nothing() {
 pub fn strangers_are_refused_and_nothing_changes() {
     let knobs = Knobs { transport: Transport::Streams, ..patient(splitting(50)) };
     let all = [Who::Cluster, Who::Protocol, Who::HalfFrame];
-    let knocks = (0..30).map(|n| (n, Stranger { node: n % 5, who: all[n % 3] }));
-    let plan = knocks.fold(Plan::empty(LENGTH), |plan, (n, knock)| plan.with(secs(6) + millis(700) * n as u32, knock));
+    let plan = repeated(secs(6), millis(700), 30, |n| Stranger { node: n as usize % 5, who: all[n as usize % 3] });
     let report = must_hold(knobs, plan);
     at_least(&report, "fault stranger", 25);
     at_least(&report, "strangers refused", 15);

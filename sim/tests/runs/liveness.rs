@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{at_least, busy, everywhere, millis, must_hold, must_hold_recorded, patient, secs};
+use crate::support::*;
 use matrixkv::types::{ShardId, TraceEvent};
 use matrixkv_sim::{
     fault::Isolate,

@@ -1,10 +1,7 @@
 //! Named scenarios with bad disks, wrong clocks and overload. Each checks all invariants, and that its fault was
 //! injected.
 
-use crate::support::{
-    LENGTH, at_least, busy, crowd, eager, empty_folder, everywhere, fair, millis, moving, must_hold,
-    must_hold_recorded, patient, repeated, requests, secs, splitting,
-};
+use crate::support::*;
 use matrixkv_sim::{
     fault::{
         Access, BadLinks, BitFlip, ClockDrift, ClockFreeze, ClockJump, DiskError, DiskFull, EmptyFolder, FullStart,
@@ -13,7 +10,7 @@ use matrixkv_sim::{
     history::{Function, Outcome, operations},
     knobs::{KeyShape, Knobs, Links},
     plan::Plan,
-    script::{Act, Script, Step},
+    script::{Act, Step},
     target::Target,
 };
 
@@ -115,9 +112,8 @@ pub fn disks_err_as_all_is_healed() {
     for n in 0..10 {
         let heal_at = secs(9);
         let err = |node| DiskError { node: Target::Node(node), on: Access::Change, operation: 1, down: millis(300) };
-        let plan = Plan { heal_at, ..Plan::empty(secs(12)) };
-        let plan = (0..4).fold(plan, |plan, node| plan.with(heal_at - millis(1) * (n + 1), err(node)));
-        let knobs = Knobs { nodes: 4, starts: vec![secs(0); 4], ..patient(eager(busy(250 + n as u64))) };
+        let plan = Plan { heal_at, ..Plan::empty(secs(12)) }.with_all(heal_at - millis(n + 1), (0..4).map(err));
+        let knobs = Knobs { nodes: 4, starts: vec![secs(0); 4], ..patient(eager(busy(250 + n))) };
         let report = must_hold(Knobs { disk_latency: (millis(4), millis(12)), ..knobs }, plan);
         errors += report.counters.get("errors of disks");
     }
@@ -178,11 +174,16 @@ pub fn deleted_rows_free_space_on_full_disks() {
             std::iter::once(ask(secs(3), Act::Delete)).chain((0..12).map(|_| ask(millis(500), Act::Set(1000))));
         first.into_iter().chain(second.filter(|_| key < 17)).collect()
     };
-    let scripts = (0..20).map(|client| Script { client, asks: asks(client) }).collect();
-    let plan = Plan { scripts: Some(scripts), ..(0..4).fold(Plan::empty(LENGTH), full) };
-    let knobs = Knobs { nodes: 4, clients: 20, keys: 20, request_deadline: millis(500), ..patient(moving(227)) };
-    let knobs = Knobs { starts: vec![secs(0); 4], compacts_replicated: true, ..knobs };
-    let report = must_hold_recorded(knobs, plan);
+    let plan = (0..4).fold(Plan::empty(LENGTH), full).with_scripts(20, asks);
+    let knobs = Knobs {
+        nodes: 4,
+        starts: vec![secs(0); 4],
+        clients: 20,
+        keys: 20,
+        request_deadline: millis(500),
+        ..patient(moving(227))
+    };
+    let report = must_hold_recorded(Knobs { compacts_replicated: true, ..knobs }, plan);
     at_least(&report, "fault disk-full", 16);
     let (asked, done) = requests(&report, Function::Set, secs(12), secs(16));
     assert!(asked >= 20 && done == 0, "{done} of {asked} sets were done on full disks\n{report}");
@@ -206,8 +207,7 @@ pub fn nodes_start_on_full_disks() {
         let first = [ask(secs(6) + millis(50) * key as u32, Act::Set(1000)), ask(secs(8), Act::Set(9))];
         first.into_iter().chain(gets).collect()
     };
-    let scripts = (0..20).map(|client| Script { client, asks: asks(client) }).collect();
-    let plan = Plan { scripts: Some(scripts), ..(0..4).fold(Plan::empty(LENGTH), full) };
+    let plan = (0..4).fold(Plan::empty(LENGTH), full).with_scripts(20, asks);
     let knobs = Knobs { nodes: 4, clients: 20, keys: 20, request_deadline: millis(500), ..patient(moving(326)) };
     let report = must_hold_recorded(Knobs { starts: vec![secs(0); 4], ..knobs }, plan);
     at_least(&report, "fault full-start", 4);
@@ -298,9 +298,8 @@ pub fn most_replicas_are_lost_for_good() {
     };
     // In the second run Prophet also loses two of its three members.
     for (seed, node, also) in [(32, 3, 4), (132, 1, 2)] {
-        let scripts = (0..20).map(|client| Script { client, asks: asks(client) }).collect();
         let lost = EmptyFolder { also: vec![also], ..empty_folder(node) };
-        let plan = Plan { scripts: Some(scripts), ..Plan::empty(LENGTH).with(secs(10), lost) };
+        let plan = Plan::empty(LENGTH).with(secs(10), lost).with_scripts(20, asks);
         let report = must_hold(Knobs { clients: 20, shards: 12, ..moving(seed) }, plan);
         at_least(&report, "stores given up", 2);
         at_least(&report, "shards recovered", 1);

@@ -8,7 +8,7 @@ use matrixkv_sim::{
     fault::{AtMoment, Harm, LoseMajority, Loss, MergeAndSplit},
     knobs::{Clients, KeyShape, Knobs, Links},
     plan::Plan,
-    script::{Act, Script, Step},
+    script::{Act, Step},
     workload::{Keys, Watches},
 };
 
@@ -102,8 +102,8 @@ pub fn a_busy_shard_is_split_and_merged_when_its_load_is_over() {
         act: if n < 8 { Act::Set(8) } else { Act::Get },
         key: (client + n) % 8,
     };
-    let script = |client| Script { client, asks: (0..400).map(|n| step(client, n)).collect() };
-    let plan = Plan { scripts: Some((0..4).map(script).collect()), heal_at: secs(4), ..Plan::empty(secs(26)) };
+    let script = |client| (0..400).map(|n| step(client, n)).collect();
+    let plan = Plan { heal_at: secs(4), ..Plan::empty(secs(26)) }.with_scripts(4, script);
     let report = must_hold_recorded(knobs, plan);
     let over = report.asked.iter().map(|asked| asked.ended).max().unwrap();
     let facts = &report.recorded.as_ref().expect("the run was recorded").recording.facts;

@@ -12,7 +12,7 @@ use matrixkv_sim::{
     knobs::{Knobs, LONG_DOWN_TIME, Links},
     plan::{Plan, Profile},
     run::Options,
-    script::{Act, Script, Step},
+    script::{Act, Step},
     target::Target,
     workload::{Placement, placement::PlacementChange},
 };
@@ -48,11 +48,8 @@ pub fn a_learner_dies_before_it_has_caught_up() {
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn leaders_are_removed() {
-    let mut plan = Plan::empty(LENGTH);
-    for n in 0..60 {
-        let (group, node) = (n / 5, n as usize % 5);
-        plan = plan.with(secs(8) + millis(250) * n as u32, Move { what: MoveKind::Remove, group, node });
-    }
+    let remove = |n: u32| Move { what: MoveKind::Remove, group: u64::from(n / 5), node: n as usize % 5 };
+    let plan = repeated(secs(8), millis(250), 60, remove);
     for seed in [41, 141] {
         let report = must_hold(moving(seed), plan.clone());
         assert!(report.counters.faults("remove-replica") >= 15, "{report}");
@@ -89,14 +86,12 @@ pub fn removed_replicas_are_gone_whatever_they_heard() {
 #[ignore = "long: run by `just soak`"]
 pub fn two_of_three_replicas_are_replaced() {
     for seed in [42, 142] {
-        let mut plan = Plan::empty(LENGTH);
-        for node in [0, 1] {
-            plan = plan.with(secs(8), Drain { node, lasts: secs(12) });
-        }
-        for n in 0..6 {
-            let down = vec![millis(200 + 100 * n); 5];
-            plan = plan.with(millis(8400 + 1700 * n), PowerLossAll { down });
-        }
+        let plan = Plan::empty(LENGTH).with_all(secs(8), [0, 1].map(|node| Drain { node, lasts: secs(12) })).every(
+            millis(8400),
+            millis(1700),
+            6,
+            |n| PowerLossAll { down: vec![millis(200) + millis(100) * n; 5] },
+        );
         let report = must_hold(patient(moving(seed)), plan);
         at_least(&report, "replicas destroyed", 6);
     }
@@ -109,11 +104,9 @@ pub fn two_of_three_replicas_are_replaced() {
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_learner_is_removed_while_it_is_away() {
     for seed in [44, 144] {
-        let mut plan = learners_come_to_node_4(12);
-        for n in 0..10 {
-            plan = plan.with(millis(12_050 + 40 * n), Isolate { node: Target::Node(4), lasts: millis(20) });
-        }
-        plan = plan.with(millis(12_400), Isolate { node: Target::Node(4), lasts: secs(8) });
+        let plan = learners_come_to_node_4(12)
+            .every(millis(12_050), millis(40), 10, |_| Isolate { node: Target::Node(4), lasts: millis(20) })
+            .with(millis(12_400), Isolate { node: Target::Node(4), lasts: secs(8) });
         let report = must_hold(moving(seed), plan);
         at_least(&report, "replicas destroyed", 3);
     }
@@ -127,11 +120,8 @@ pub fn a_learner_is_removed_while_it_is_away() {
 pub fn a_zone_dies() {
     for seed in [401, 402] {
         let knobs = Knobs { nodes: 6, starts: vec![secs(0); 6], zones: 3, ..fair(patient(moving(seed))) };
-        let mut plan = Plan::empty(LENGTH).must_serve(secs(16), secs(27));
-        for node in [1, 4] {
-            plan = plan.with(secs(14), Kill { node: Target::Node(node), down: secs(14) });
-        }
-        must_hold(knobs, plan);
+        let kills = [1, 4].map(|node| Kill { node: Target::Node(node), down: secs(14) });
+        must_hold(knobs, Plan::empty(LENGTH).with_all(secs(14), kills).must_serve(secs(16), secs(27)));
     }
 }
 
@@ -210,8 +200,7 @@ pub fn exports_go_on_while_replicas_move() {
         };
         (0..400).map(step).collect()
     };
-    let scripts = (0..8).map(|client| Script { client, asks: asks(client) }).collect();
-    let plan = Plan { scripts: Some(scripts), ..plan.with(secs(12), SplitAt { key: 10 }) };
+    let plan = plan.with(secs(12), SplitAt { key: 10 }).with_scripts(8, asks);
     let report = must_hold(Knobs { shard_capacity: 64 << 20, ..splitting(53) }, plan);
     at_least(&report, "exports done", 100);
     at_least(&report, "later pages of exports", 100);
@@ -222,13 +211,9 @@ pub fn exports_go_on_while_replicas_move() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn replicas_that_were_not_replaced_resume() {
-    let mut knobs = Knobs { nodes: 4, ..moving(55) };
-    knobs.starts.truncate(4);
-    let mut plan = Plan::empty(LENGTH);
-    for node in [2, 3] {
-        plan = plan.with(secs(10), Kill { node: Target::Node(node), down: secs(8) });
-    }
-    let report = must_hold(knobs, plan);
+    let knobs = Knobs { nodes: 4, starts: vec![secs(0); 4], ..moving(55) };
+    let kills = [2, 3].map(|node| Kill { node: Target::Node(node), down: secs(8) });
+    let report = must_hold(knobs, Plan::empty(LENGTH).with_all(secs(10), kills));
     at_least(&report, "stores declared down", 2);
 }
 

@@ -26,15 +26,13 @@ pub fn the_orders_of_an_old_prophet_come_late() {
         let links = Links { late: 0.1, late_by: millis(1500), ..knobs.links };
         let late = BadLinks { kind: Worse::Reorder, links, lasts: secs(24) };
         let what = [MoveKind::Add, MoveKind::Remove];
-        let mut plan = repeated(secs(6), millis(250), 80, |n| Move {
+        let plan = repeated(secs(6), millis(250), 80, |n| Move {
             what: what[n as usize % 2],
             group: n as u64 * 5,
             node: n as usize * 3 % 5,
         });
         let lasts = knobs.election_timeout() * 3;
-        for n in 0..5 {
-            plan = plan.with(secs(7 + 4 * n), Isolate { node: Target::ProphetLeader, lasts });
-        }
+        let plan = plan.every(secs(7), secs(4), 5, |_| Isolate { node: Target::ProphetLeader, lasts });
         let report = must_hold(knobs, plan.with(secs(5), late));
         at_least(&report, "replicas destroyed", 3);
         void += report.counters.get("void orders");
@@ -49,17 +47,13 @@ pub fn the_orders_of_an_old_prophet_come_late() {
 #[ignore = "long: run by `just soak`"]
 pub fn the_data_path_goes_on_without_prophet() {
     let lasts = secs(14);
-    let dead = (0..2).map(|node| Fault::from(Kill { node: Target::Node(node), down: lasts })).collect();
+    let dead: Vec<_> = (0..2).map(|node| Fault::from(Kill { node: Target::Node(node), down: lasts })).collect();
     for (seed, away) in [(47, dead), (147, vec![Split { side: vec![0, 1], lasts }.into()])] {
         // Use many clients: those that contact a partitioned node block, and others must remain free to send requests.
         let knobs = crowd(fair(patient(moving(seed))));
         let knobs = Knobs { nodes: 6, starts: vec![secs(0); 6], ..knobs };
-        let mut plan = Plan::empty(LENGTH).must_serve(secs(16), secs(27));
-        for node in 0..2 {
-            plan = plan.with(secs(6), Drain { node, lasts: secs(22) });
-        }
-        let plan = away.into_iter().fold(plan, |plan, fault| plan.with(secs(14), fault));
-        must_hold(knobs, plan);
+        let plan = Plan::empty(LENGTH).with_all(secs(6), [0, 1].map(|node| Drain { node, lasts: secs(22) }));
+        must_hold(knobs, plan.with_all(secs(14), away).must_serve(secs(16), secs(27)));
     }
 }
 

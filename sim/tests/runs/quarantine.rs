@@ -1,8 +1,6 @@
 //! Named scenarios in which individual replicas are quarantined, because they are corrupt on disk or in an inconsistent
 //! state. The store's other shards keep serving, and the affected shard ends up with three healthy voters.
 
-use std::time::Duration;
-
 use matrixkv_sim::{
     fault::{Broken, Damage},
     knobs::{Knobs, LONG_DOWN_TIME, Transport},
@@ -12,9 +10,7 @@ use matrixkv_sim::{
     target::Target,
 };
 
-use crate::support::passes;
-
-const LENGTH: Duration = Duration::from_secs(40);
+use crate::support::*;
 
 /// Returns knobs under which no shard splits, no silent store or replica is declared down, and clients hardly pause.
 fn calm(seed: u64, nodes: usize) -> Knobs {
@@ -22,12 +18,12 @@ fn calm(seed: u64, nodes: usize) -> Knobs {
         nodes,
         replicas: 3,
         large_value_bytes: 0,
-        starts: vec![Duration::ZERO; nodes],
+        starts: vec![secs(0); nodes],
         clients: 8,
         keys: 24,
         shards: 6,
         shard_capacity: 64 << 20,
-        think_max: Duration::from_millis(40),
+        think_max: millis(40),
         peer_down_time: LONG_DOWN_TIME,
         store_down_time: LONG_DOWN_TIME,
         transport: Transport::Datagrams,
@@ -40,7 +36,7 @@ fn calm(seed: u64, nodes: usize) -> Knobs {
 }
 
 fn damage_at(seconds: u64, node: usize, group: u64, what: Broken) -> Plan {
-    Plan::empty(LENGTH).with(Duration::from_secs(seconds), Damage { node: Target::Node(node), group, what })
+    Plan::empty(LENGTH).with(secs(seconds), Damage { node: Target::Node(node), group, what })
 }
 
 /// Asserts that all invariants hold, that the replica was corrupted, quarantined and destroyed, and that few requests
@@ -84,11 +80,9 @@ fn a_damaged_replica_is_made_anew_on_its_own_store() {
 #[ignore = "long: run by `just soak`"]
 fn nothing_is_damaged_while_a_damaged_replica_is_not_replaced() {
     for seed in 87..90 {
-        let knobs = Knobs { clients: 2, think_max: Duration::from_secs(4), ..calm(seed, 5) };
-        let plan = (0..20).fold(Plan::empty(LENGTH), |plan, n| {
-            let damage = Damage { node: Target::Node(4), group: n, what: Broken::Row };
-            plan.with(Duration::from_secs(14) + Duration::from_millis(700) * n as u32, damage)
-        });
+        let knobs = Knobs { clients: 2, think_max: secs(4), ..calm(seed, 5) };
+        let damage = |n: u32| Damage { node: Target::Node(4), group: n.into(), what: Broken::Row };
+        let plan = repeated(secs(14), millis(700), 20, damage);
         let report = passes(Options::of_plan(knobs, plan));
         assert!(report.counters.faults("damage") >= 2, "{report}");
     }

@@ -10,7 +10,7 @@ use matrixkv_sim::{
     target::Target,
 };
 
-use crate::support::{LENGTH, at_least, eager, millis, moving, must_hold, patient, secs};
+use crate::support::*;
 
 /// Returns knobs for one shard of many chunks on three nodes. Logs are compacted early, so a replica that was down
 /// needs a snapshot.
@@ -83,10 +83,7 @@ pub fn a_snapshot_is_overtaken() {
 #[ignore = "long: run by `just soak`"]
 pub fn a_follower_that_a_log_of_long_entries_has_left_behind() {
     let knobs = Knobs { compact_threshold: 1 << 20, compact_bytes: 4 << 10, value_bytes_max: 4000, ..chunky(134) };
-    let plan = (0..6).fold(Plan::empty(LENGTH), |plan, n| {
-        let away = Kill { node: Target::Node(n as usize % 3), down: secs(2) };
-        plan.with(secs(5) + secs(4) * n, away)
-    });
+    let plan = repeated(secs(5), secs(4), 6, |n| Kill { node: Target::Node(n as usize % 3), down: secs(2) });
     let report = must_hold(Knobs { chunk_bytes: 1 << 20, ..eager(knobs) }, plan);
     at_least(&report, "snapshots installed", 7);
 }

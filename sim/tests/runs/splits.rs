@@ -75,12 +75,9 @@ fn shards_split_while_a_follower_is_away() {
 pub fn stale_routes_everywhere() {
     for seed in [37, 137] {
         let transfer = |n: u32| Move { what: MoveKind::Leader, group: 3 * n as u64, node: n as usize % 5 };
-        let mut plan = repeated(millis(2500), millis(250), 60, transfer);
-        for n in 0..24 {
-            let (a, b) = (n % 5, (n + 1 + n / 5 % 4) % 5);
-            let cut = CutPair { a, b, lasts: millis(1100) };
-            plan = plan.with(millis(2500 + 500 * n as u64), cut);
-        }
+        let cut = |n: usize| CutPair { a: n % 5, b: (n + 1 + n / 5 % 4) % 5, lasts: millis(1100) };
+        let plan = repeated(millis(2500), millis(250), 60, transfer);
+        let plan = plan.every(millis(2500), millis(500), 24, |n| cut(n as usize));
         let report = must_hold(Knobs { think_max: millis(200), ..crowd(splitting(seed)) }, plan);
         at_least(&report, "shards at the end", 10);
         at_least(&report, "requests for old ranges", 10);
@@ -96,14 +93,12 @@ pub fn splits_in_quick_succession_while_replicas_move() {
     let knobs = splitting(38);
     let links = Links { late: 0.2, late_by: millis(1500), duplicate: 0.3, ..knobs.links };
     let late = BadLinks { kind: Worse::Reorder, links, lasts: secs(24) };
-    let mut plan = repeated(secs(4), millis(150), 80, |n| Move {
+    let plan = repeated(secs(4), millis(150), 80, |n| Move {
         what: what[n as usize % 2],
         group: n as u64 * 7,
         node: n as usize * 3 % 5,
     });
-    for n in 0..10 {
-        plan = plan.with(millis(4500 + 700 * n), SplitAt { key: 2 * n as usize });
-    }
+    let plan = plan.every(millis(4500), millis(700), 10, |n| SplitAt { key: 2 * n as usize });
     let report = must_hold(knobs, plan.with(secs(5), late));
     at_least(&report, "splits applied", 30);
     at_least(&report, "replicas destroyed", 10);

@@ -10,6 +10,7 @@ use matrixkv_sim::{
     parallel::cores,
     plan::Plan,
     run::{Options, Report, Until, Verdict},
+    script::{Script, Step},
     search::{mutants::may_break, run},
 };
 
@@ -183,7 +184,31 @@ pub fn at_probe(probe: &str, harm: Harm, lasts: Duration) -> AtProbe {
     AtProbe { probe: probe.into(), hit: 1, patience: secs(0), delay: secs(0), further: 0, harm, lasts }
 }
 
-/// Returns a plan with `times` faults, one every `period` starting at `from`. `fault` builds each from its index.
+/// Returns a plan of the default length with the faults of [`PlanExt::every`].
 pub fn repeated<F: Into<Fault>>(from: Duration, period: Duration, times: u32, fault: impl Fn(u32) -> F) -> Plan {
-    (0..times).fold(Plan::empty(LENGTH), |plan, n| plan.with(from + period * n, fault(n)))
+    Plan::empty(LENGTH).every(from, period, times, fault)
+}
+
+/// Adds series of faults, and client scripts, to a plan.
+pub trait PlanExt {
+    /// Adds `times` faults, one every `period` starting at `from`. `fault` builds each from its index.
+    fn every<F: Into<Fault>>(self, from: Duration, period: Duration, times: u32, fault: impl Fn(u32) -> F) -> Plan;
+    /// Adds several faults at the same time.
+    fn with_all<F: Into<Fault>>(self, at: Duration, faults: impl IntoIterator<Item = F>) -> Plan;
+    /// Replaces the random requests with a script for each of the first `clients` clients.
+    fn with_scripts(self, clients: usize, steps: impl Fn(usize) -> Vec<Step>) -> Plan;
+}
+
+impl PlanExt for Plan {
+    fn every<F: Into<Fault>>(self, from: Duration, period: Duration, times: u32, fault: impl Fn(u32) -> F) -> Plan {
+        (0..times).fold(self, |plan, n| plan.with(from + period * n, fault(n)))
+    }
+
+    fn with_all<F: Into<Fault>>(self, at: Duration, faults: impl IntoIterator<Item = F>) -> Plan {
+        faults.into_iter().fold(self, |plan, fault| plan.with(at, fault))
+    }
+
+    fn with_scripts(self, clients: usize, steps: impl Fn(usize) -> Vec<Step>) -> Plan {
+        Plan { scripts: Some((0..clients).map(|client| Script { client, asks: steps(client) }).collect()), ..self }
+    }
 }

@@ -12,7 +12,11 @@ use matrixkv_sim::{
     workload::Upgrades,
 };
 
-use crate::support::{at_least, busy, fair, millis, moving, must_hold, patient, secs};
+use crate::support::*;
+
+fn restart(node: usize) -> Kill {
+    Kill { node: Target::Node(node), down: millis(700) }
+}
 
 /// Every node restarts with the newer build, two of them while a leader is isolated. The last node is rolled back as
 /// soon as Prophet has learned of its newer build. No node may receive a request of the newer build until all nodes run
@@ -22,17 +26,11 @@ use crate::support::{at_least, busy, fair, millis, moving, must_hold, patient, s
 pub fn nodes_get_a_newer_build_one_after_the_other() {
     let nodes = 4;
     let knobs = Knobs { nodes, starts: vec![millis(0); nodes], old_builds: true, ..fair(patient(busy(8))) };
-    let mut plan = Plan::empty(secs(50));
-    for node in 0..nodes {
-        let kill = Kill { node: Target::Node(node), down: millis(700) };
-        plan = plan.with(secs(12 + 5 * node as u64), kill);
-    }
-    for again in [28_600, 33_000] {
-        plan = plan.with(millis(again), Kill { node: Target::Node(nodes - 1), down: millis(700) });
-    }
-    for n in 0..2 {
-        plan = plan.with(secs(18 + 8 * n), Isolate { node: Target::Leader(n), lasts: secs(2) });
-    }
+    let plan = Plan::empty(secs(50))
+        .every(secs(12), secs(5), nodes as u32, |n| restart(n as usize))
+        .with(millis(28_600), restart(nodes - 1))
+        .with(secs(33), restart(nodes - 1))
+        .every(secs(18), secs(8), 2, |n| Isolate { node: Target::Leader(n.into()), lasts: secs(2) });
     let report = must_hold(knobs, plan);
     assert!(report.counters.reaches("the version of the cluster rises").runs > 0, "{report}");
 }
@@ -45,7 +43,7 @@ pub fn a_held_upgrade_waits_for_the_administrator() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], clients: 3, ..fair(patient(busy(8))) };
     let mut plan = Plan::empty(secs(40));
     for (at, node) in [(4, 0), (6, 1), (8, 2), (17, 1), (19, 1)] {
-        plan = plan.with(secs(at), Kill { node: Target::Node(node), down: millis(700) });
+        plan = plan.with(secs(at), restart(node));
     }
     let report = must_hold(Knobs { old_builds: true, holds_upgrade: true, ..knobs }, plan);
     at_least(&report, "held upgrades that have ended", 1);

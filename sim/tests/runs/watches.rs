@@ -61,8 +61,8 @@ pub fn watchers_are_ahead_of_their_nodes() {
     let links = Links { late: 0.3, late_by: millis(400), ..knobs.links };
     let knobs =
         Knobs { keys: 3, clients: 6, think_max: millis(40), mix: Mix::Writes, ..knobs }.with(Watches { watches: 32 });
-    let late = |plan: Plan, from| plan.with(secs(2), BadLink { from, to: (from + 1) % 3, links, lasts: secs(5) });
-    let report = must_hold(knobs, (0..3).fold(Plan { heal_at: secs(7), ..Plan::empty(secs(7)) }, late));
+    let late = (0..3).map(|from| BadLink { from, to: (from + 1) % 3, links, lasts: secs(5) });
+    let report = must_hold(knobs, Plan { heal_at: secs(7), ..Plan::empty(secs(7)) }.with_all(secs(2), late));
     at_least(&report, "watches resumed", 20);
     at_least(&report, "watches that caught up", 32);
 }

@@ -7,7 +7,7 @@ use matrixkv_sim::{
     knobs::{Clients, Knobs},
     plan::Plan,
     run::Report,
-    script::{Act, Script, Step},
+    script::{Act, Step},
     target::Target,
     workload::{Commands, Locks, Ttls, ttls::Outage},
 };
@@ -125,15 +125,12 @@ fn a_run_without_other_workloads_has_none_of_their_counters() {
 #[ignore = "long: run by `.ci/run`"]
 pub fn clients_race_to_replace_the_same_value() {
     let knobs = eager(Knobs { keys: 2, shards: 1, shard_capacity: 64 << 20, ..busy(206) });
-    let plan = Plan::empty(secs(16));
-    let swap =
-        |n: usize| Step { rest: millis(20), think: millis(10), node: n % knobs.nodes, act: Act::Swap(9), key: n % 2 };
-    let script = |client| Script {
-        client,
-        asks: (0..300).map(|n| Step { rest: millis(if n == 0 { 4000 } else { 5 }), ..swap(client + n) }).collect(),
+    let swap = |client: usize, n: usize| {
+        let rest = millis(if n == 0 { 4000 } else { 5 });
+        Step { rest, think: millis(10), node: (client + n) % knobs.nodes, act: Act::Swap(9), key: (client + n) % 2 }
     };
-    let scripts = (0..knobs.clients).map(script).collect();
-    must_hold(knobs.clone(), Plan { scripts: Some(scripts), ..plan });
+    let asks = |client| (0..300).map(|n| swap(client, n)).collect();
+    must_hold(knobs.clone(), Plan::empty(secs(16)).with_scripts(knobs.clients, asks));
 }
 
 /// Writes are sent several times. Meanwhile other clients write and delete the same keys, shards split, and leaders are
@@ -148,8 +145,7 @@ pub fn copies_of_a_write_change_nothing() {
         Step { rest, think: millis(40), node: (client + n) % 5, act, key: (client + n / 3) % 4 }
     };
     let asks = |client| (0..400).map(|n| step(client, n)).collect();
-    let scripts = (0..knobs.clients).map(|client| Script { client, asks: asks(client) }).collect();
-    must_hold(knobs.clone(), Plan { scripts: Some(scripts), ..faults(&knobs) });
+    must_hold(knobs.clone(), faults(&knobs).with_scripts(knobs.clients, asks));
 }
 
 /// Many values have a TTL, while shards split and their leaders are killed, are isolated and transfer leadership. No
@@ -171,8 +167,7 @@ fn ttls_end_through_all_faults() {
             Step { rest, think: millis(40), node: (client + n) % 5, act, key: (7 * client + n / 4) % 12 }
         };
         let asks = |client| (0..400).map(|n| step(client, n)).collect();
-        let scripts = (0..knobs.clients).map(|client| Script { client, asks: asks(client) }).collect();
-        must_hold(knobs.clone(), Plan { scripts: Some(scripts), ..faults(&knobs) });
+        must_hold(knobs.clone(), faults(&knobs).with_scripts(knobs.clients, asks));
     }
 }
 
