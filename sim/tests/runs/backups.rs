@@ -15,6 +15,11 @@ use matrixkv_sim::{
 
 use crate::support::*;
 
+/// Returns knobs for four nodes with few requests, and shards that split.
+fn small(seed: u64) -> Knobs {
+    Knobs { shard_capacity: 1024, clients: 2, think_max: millis(400), ..on_nodes(4, patient(splitting(seed))) }
+}
+
 fn kill_leader(n: u32) -> Kill {
     Kill { node: Target::Leader(n.into()), down: secs(1) }
 }
@@ -23,12 +28,8 @@ fn kill_leader(n: u32) -> Kill {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_restored_cluster_equals_its_backup() {
-    let knobs = Knobs { has_users: true, shard_capacity: 1024, ..patient(splitting(3)) }.with(Backups {
-        backs_up: true,
-        increments: 0,
-        ..Backups::default()
-    });
-    let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
+    let knobs =
+        Knobs { has_users: true, ..small(3) }.with(Backups { backs_up: true, increments: 0, ..Backups::default() });
     let setting = Configure { key: "max-snapshot-count".into(), value: "7".into(), is_invalid: false };
     let plan = Plan::empty(secs(24)).with(secs(4), setting).every(secs(7), secs(4), 3, kill_leader);
     let report = must_hold(knobs, plan);
@@ -40,12 +41,7 @@ pub fn a_restored_cluster_equals_its_backup() {
 /// restored.
 #[test]
 pub fn a_chain_of_increments_restores_exactly() {
-    let knobs = Knobs { shard_capacity: 1024, ..patient(splitting(4)) }.with(Backups {
-        backs_up: true,
-        increments: 2,
-        ..Backups::default()
-    });
-    let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
+    let knobs = small(4).with(Backups { backs_up: true, increments: 2, ..Backups::default() });
     let report = must_hold(knobs, Plan::empty(secs(20)).with(secs(12), kill_leader(0)));
     at_least(&report, "backups restored", 1);
 }
@@ -55,9 +51,7 @@ pub fn a_chain_of_increments_restores_exactly() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn each_point_of_a_continuous_backup_shows_its_cut() {
-    let knobs = Knobs { shard_capacity: 1024, ..patient(splitting(4)) };
-    let mut knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
-    knobs.set(Backups { backs_up: true, follows: true, ..Backups::default() });
+    let mut knobs = small(4).with(Backups { backs_up: true, follows: true, ..Backups::default() });
     Transactions::add_to(&mut knobs, millis(300));
     let report = must_hold(knobs, Plan::empty(secs(24)).every(secs(7), secs(5), 3, kill_leader));
     at_least(&report, "points compared with a full backup", 1);

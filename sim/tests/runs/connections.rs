@@ -12,7 +12,7 @@ use matrixkv_sim::{
 
 /// Three nodes, each with a replica of each shard, and few requests.
 fn small(seed: u64, transport: Transport) -> Knobs {
-    let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], replicas: 3, zones: 0, shards: 3, ..everywhere(seed) };
+    let knobs = Knobs { replicas: 3, zones: 0, shards: 3, ..on_nodes(3, everywhere(seed)) };
     Knobs { clients: 2, think_max: millis(500), tick: millis(100), heartbeat_ticks: 3, transport, ..knobs }
 }
 

@@ -8,8 +8,8 @@ use matrixkv::types::TraceEvent;
 use matrixkv_sim::{
     check::Moment,
     fault::{
-        Access, ArmedCrash, AtMoment, BadLinks, CheckpointCrash, CutOneWay, DiskError, DiskStall, Drain, EmptyFolder,
-        Fault, Harm, Isolate, Kill, KillLoop, PowerLoss, PowerLossAll, Reset, Worse,
+        Access, ArmedCrash, BadLinks, CheckpointCrash, CutOneWay, DiskError, DiskStall, Drain, EmptyFolder, Fault,
+        Harm, Isolate, Kill, KillLoop, PowerLoss, PowerLossAll, Reset, Worse,
     },
     history::Function,
     knobs::{KeyShape, Knobs, Links, Transport},
@@ -51,10 +51,7 @@ pub fn leader_killed_with_proposals_in_flight() {
 #[ignore = "long: run by `just soak`"]
 pub fn power_lost_right_after_a_vote() {
     for seed in [4, 104] {
-        let crash = |n| {
-            let (delay, lasts) = (millis(n as u64 / 4), millis(300));
-            AtMoment { moment: Moment::Voted, delay, victim: None, harm: Harm::PowerLoss, lasts }
-        };
+        let crash = |n: u32| at_moment(Moment::Voted, millis(u64::from(n) / 4), Harm::PowerLoss, millis(300));
         must_hold(busy(seed), with_elections(repeated(secs(6), millis(1500), 16, crash)), "at-moment", 10);
     }
 }
@@ -66,10 +63,7 @@ pub fn power_lost_right_after_a_vote() {
 #[ignore = "long: run by `.ci/run`"]
 fn power_lost_inside_the_commit_of_a_vote() {
     for seed in [304, 404] {
-        let crash = |n| {
-            let harm = Harm::ArmedCrash(1 + u64::from(n) % 3);
-            AtMoment { moment: Moment::Voting, delay: Duration::ZERO, victim: None, harm, lasts: millis(300) }
-        };
+        let crash = |n: u32| at_moment(Moment::Voting, secs(0), Harm::ArmedCrash(1 + u64::from(n) % 3), millis(300));
         must_hold(busy(seed), with_elections(repeated(secs(6), millis(1200), 20, crash)), "at-vote", 12);
     }
 }
@@ -245,7 +239,7 @@ pub fn a_leaders_disk_stands_still() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn reads_pass_through_a_node_whose_disk_stands_still() {
-    let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 1, request_deadline: secs(5), ..patient(busy(1)) };
+    let knobs = Knobs { shards: 1, request_deadline: secs(5), ..on_nodes(3, patient(busy(1))) };
     let stall = DiskStall { node: Target::Leader(0), lasts: secs(14) };
     let report =
         support::must_hold_recorded(knobs, Plan { heal_at: secs(21), ..Plan::empty(secs(22)) }.with(secs(6), stall));
@@ -279,7 +273,7 @@ pub fn a_disk_that_hangs_ends_its_node() {
 pub fn broken_connections_change_no_leader() {
     let (datagrams, streams) = (Transport::Datagrams, Transport::Streams);
     for (seed, transport) in [(53, datagrams), (153, streams), (156, streams), (161, streams)] {
-        let knobs = Knobs { nodes: 6, starts: vec![secs(0); 6], transport, ..patient(moving(seed)) };
+        let knobs = Knobs { transport, ..on_nodes(6, patient(moving(seed))) };
         let reset = |n: u32| Reset { a: 2 + n as usize % 4, b: 2 + (n as usize + 1 + n as usize / 4 % 3) % 4 };
         let plan = repeated(secs(19), millis(400), 16, reset)
             .with_all(secs(6), [0, 1].map(|node| Drain { node, lasts: secs(23) }))

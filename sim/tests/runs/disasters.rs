@@ -17,8 +17,7 @@ use crate::support::*;
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_last_member_has_missed_a_store() {
     let knobs = Knobs { shard_capacity: 64 << 20, ..patient(splitting(1)) };
-    let knobs =
-        Knobs { nodes: 4, starts: vec![millis(0); 4], has_users: true, clients: 2, think_max: millis(400), ..knobs };
+    let knobs = Knobs { has_users: true, clients: 2, think_max: millis(400), ..on_nodes(4, knobs) };
     let disaster = LoseMajority { pick: 4, loss: Loss::Forgotten, down: secs(1) };
     let report = must_hold(knobs, Plan::empty(secs(40)).with(secs(10), disaster));
     at_least(&report, "majorities lost: forgotten", 1);

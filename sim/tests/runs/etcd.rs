@@ -14,15 +14,8 @@ use crate::support::*;
 /// Returns knobs for three nodes with `etcd_clients` etcd clients, and almost no other load.
 fn serving_etcd(seed: u64, etcd_clients: usize) -> Knobs {
     let knobs =
-        Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 1, shard_capacity: 64 << 20, ..patient(busy(seed)) };
-    Knobs {
-        clients: 1,
-        think_max: secs(1),
-        key_shape: KeyShape::Short,
-        request_deadline: secs(2),
-        etcd_clients,
-        ..knobs
-    }
+        Knobs { shards: 1, shard_capacity: 64 << 20, key_shape: KeyShape::Short, ..on_nodes(3, patient(busy(seed))) };
+    Knobs { clients: 1, think_max: secs(1), request_deadline: secs(2), etcd_clients, ..knobs }
 }
 
 /// A leader is killed, and later all nodes lose power.
@@ -86,7 +79,7 @@ pub fn plain_writes_race_with_the_reservation() {
 #[ignore = "long: run by `.ci/run`"]
 fn stalled_watchers_miss_no_event() {
     let reads_after_stall = |seed| {
-        let knobs = Knobs { seed, nodes: 3, starts: vec![secs(0); 3], shards: 1, clients: 1, ..Knobs::usual() };
+        let knobs = Knobs { seed, shards: 1, clients: 1, ..on_nodes(3, Knobs::usual()) };
         let knobs = Knobs { etcd_clients: 2, short_queues: true, chunk_bytes: 4 << 20, ..knobs };
         let knobs = knobs.with(Etcd { has_stalled_crowd: true, stays_in_one_shard: true, ..Etcd::default() });
         let report = must_hold(knobs, Plan { heal_at: secs(9), ..Plan::empty(secs(10)) });

@@ -24,8 +24,7 @@ pub fn shards_of_long_values_split() {
 #[ignore = "long: run by `.ci/run`"]
 fn writes_slow_down_to_the_speed_of_the_flush() {
     let [overtaken, planted] = [None, Some(Bug::SkipWriteThrottling)].map(|bug| {
-        let knobs =
-            Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 3, shard_capacity: 64 << 20, ..eager(busy(62)) };
+        let knobs = Knobs { shards: 3, shard_capacity: 64 << 20, ..on_nodes(3, eager(busy(62))) };
         let knobs =
             Knobs { clients: 24, keys: 200, skew: 1, value_bytes_max: 2000, request_deadline: secs(3), ..knobs };
         let knobs = Knobs { journal_bytes_max: 128 << 10, disk_latency: (millis(20), millis(25)), ..knobs };
@@ -42,7 +41,7 @@ fn writes_slow_down_to_the_speed_of_the_flush() {
 #[ignore = "long: run by `.ci/run`"]
 fn a_follower_slows_down_to_the_speed_of_its_flush() {
     let overtaken_in = |seed, bug| {
-        let knobs = Knobs { seed, nodes: 3, starts: vec![secs(0); 3], shards: 1, ..Knobs::usual() };
+        let knobs = Knobs { seed, shards: 1, ..on_nodes(3, Knobs::usual()) };
         let knobs = Knobs { clients: 10, keys: 400, skew: 1, think_max: millis(10), value_bytes_max: 16_000, ..knobs };
         // Use the smallest WAL that a server derives from its disk reserve, and a Raft log long enough to avoid
         // snapshots.

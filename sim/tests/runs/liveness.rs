@@ -77,9 +77,8 @@ fn quiet_shards_miss_their_leader() {
 fn quiet_leaders_of_a_slow_node_give_up_together() {
     let (mut first, mut together) = (0, 0);
     for seed in 70..98 {
-        let (nodes, clients, shards, keys) = (5, 1, 40, 40);
-        let starts = vec![secs(0); nodes];
-        let knobs = Knobs { nodes, starts, clients, shards, keys, shard_capacity: 64 << 20, ..patient(busy(seed)) };
+        let knobs =
+            Knobs { clients: 1, shards: 40, keys: 40, shard_capacity: 64 << 20, ..on_nodes(5, patient(busy(seed))) };
         let knobs = Knobs { tick: millis(60), election_ticks: 13, quiet_after_ticks: 2, ..knobs };
         let knobs = Knobs { think_max: secs(4), skew: 1, key_shape: KeyShape::Short, ..knobs };
         let plan = Plan { heal_at: secs(55), end_at: secs(60), ..Plan::empty(secs(60)) };

@@ -113,7 +113,7 @@ pub fn disks_err_as_all_is_healed() {
         let heal_at = secs(9);
         let err = |node| DiskError { node: Target::Node(node), on: Access::Change, operation: 1, down: millis(300) };
         let plan = Plan { heal_at, ..Plan::empty(secs(12)) }.with_all(heal_at - millis(n + 1), (0..4).map(err));
-        let knobs = Knobs { nodes: 4, starts: vec![secs(0); 4], ..patient(eager(busy(250 + n))) };
+        let knobs = on_nodes(4, patient(eager(busy(250 + n))));
         let report = must_hold(Knobs { disk_latency: (millis(4), millis(12)), ..knobs }, plan);
         errors += report.counters.get("errors of disks");
     }
@@ -140,8 +140,8 @@ pub fn disks_are_full() {
         let plan = (0..4).fold(repeated(secs(7), secs(3), 3, full), all_full);
         // Start all nodes at once. A node that started late would refuse connections, and its clients would keep
         // retrying until their deadline.
-        let (starts, request_deadline) = (vec![secs(0); 4], millis(500));
-        let knobs = Knobs { nodes: 4, starts, request_deadline, value_bytes_max: 4000, ..patient(fair(busy(seed))) };
+        let knobs =
+            Knobs { request_deadline: millis(500), value_bytes_max: 4000, ..on_nodes(4, patient(fair(busy(seed)))) };
         let report = must_hold_recorded(knobs, plan);
         at_least(&report, "fault disk-full", 8);
         at_least(&report, "operations refused", 50);
@@ -175,14 +175,7 @@ pub fn deleted_rows_free_space_on_full_disks() {
         first.into_iter().chain(second.filter(|_| key < 17)).collect()
     };
     let plan = (0..4).fold(Plan::empty(LENGTH), full).with_scripts(20, asks);
-    let knobs = Knobs {
-        nodes: 4,
-        starts: vec![secs(0); 4],
-        clients: 20,
-        keys: 20,
-        request_deadline: millis(500),
-        ..patient(moving(227))
-    };
+    let knobs = Knobs { clients: 20, keys: 20, request_deadline: millis(500), ..on_nodes(4, patient(moving(227))) };
     let report = must_hold_recorded(Knobs { compacts_replicated: true, ..knobs }, plan);
     at_least(&report, "fault disk-full", 16);
     let (asked, done) = requests(&report, Function::Set, secs(12), secs(16));
@@ -208,8 +201,8 @@ pub fn nodes_start_on_full_disks() {
         first.into_iter().chain(gets).collect()
     };
     let plan = (0..4).fold(Plan::empty(LENGTH), full).with_scripts(20, asks);
-    let knobs = Knobs { nodes: 4, clients: 20, keys: 20, request_deadline: millis(500), ..patient(moving(326)) };
-    let report = must_hold_recorded(Knobs { starts: vec![secs(0); 4], ..knobs }, plan);
+    let knobs = Knobs { clients: 20, keys: 20, request_deadline: millis(500), ..on_nodes(4, patient(moving(326))) };
+    let report = must_hold_recorded(knobs, plan);
     at_least(&report, "fault full-start", 4);
     let (asked, done) = requests(&report, Function::Set, secs(12), secs(28));
     assert!(asked >= 20 && done == 0, "{done} of {asked} sets were done on full disks\n{report}");

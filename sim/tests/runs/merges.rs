@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::types::{ShardId, TraceEvent};
 use matrixkv_sim::{
     check::Moment,
-    fault::{AtMoment, Harm, LoseMajority, Loss, MergeAndSplit},
+    fault::{Harm, LoseMajority, Loss, MergeAndSplit},
     knobs::{Clients, KeyShape, Knobs, Links},
     plan::Plan,
     script::{Act, Step},
@@ -16,10 +16,8 @@ use crate::support::*;
 
 /// Returns knobs for four nodes with fast links and disks, and few requests on short keys. Shards merge after a second.
 pub fn merging(seed: u64) -> Knobs {
-    let usual = patient(splitting(seed));
+    let usual = on_nodes(4, patient(splitting(seed)));
     Knobs {
-        nodes: 4,
-        starts: vec![millis(0); 4],
         zones: 0,
         clients: 3,
         think_max: millis(400),
@@ -45,13 +43,9 @@ pub fn merging(seed: u64) -> Knobs {
 pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
     let knobs = Knobs { workloads: [Clients::Tide].into(), ..merging(500) }.with(Watches { watches: 1 });
     let knobs = knobs.with(Keys { deletes_ranges: true, ..Keys::default() });
-    let harm = |n: u32| AtMoment {
-        moment: [Moment::Frozen, Moment::Absorbing, Moment::Merged][n as usize % 3],
-        delay: Duration::ZERO,
-        victim: None,
-        harm: [Harm::Kill, Harm::Pause, Harm::PowerLoss, Harm::Isolate][n as usize % 4],
-        lasts: millis(700),
-    };
+    let moments = [Moment::Frozen, Moment::Absorbing, Moment::Merged];
+    let harms = [Harm::Kill, Harm::Pause, Harm::PowerLoss, Harm::Isolate];
+    let harm = |n: u32| at_moment(moments[n as usize % 3], secs(0), harms[n as usize % 4], millis(700));
     let report = must_hold(knobs, repeated(secs(4), millis(3100), 8, harm));
     at_least(&report, "shards merged", 3);
     at_least(&report, "fault at-moment", 3);

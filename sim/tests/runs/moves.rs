@@ -6,9 +6,7 @@ use std::time::Duration;
 use crate::support::*;
 use matrixkv_sim::{
     check::Moment,
-    fault::{
-        AtMoment, BadLinks, Drain, Fault, Harm, Isolate, Kill, Move, MoveKind, PowerLoss, PowerLossAll, SplitAt, Worse,
-    },
+    fault::{BadLinks, Drain, Fault, Harm, Isolate, Kill, Move, MoveKind, PowerLoss, PowerLossAll, SplitAt, Worse},
     knobs::{Knobs, LONG_DOWN_TIME, Links},
     plan::{Plan, Profile},
     run::Options,
@@ -16,6 +14,8 @@ use matrixkv_sim::{
     target::Target,
     workload::{Placement, placement::PlacementChange},
 };
+
+const MOVES: [MoveKind; 3] = [MoveKind::Leader, MoveKind::Add, MoveKind::Remove];
 
 /// Returns a plan that drains node 4 until second `at`, so that learners are added to its store right afterwards.
 fn learners_come_to_node_4(at: u64) -> Plan {
@@ -28,8 +28,7 @@ fn learners_come_to_node_4(at: u64) -> Plan {
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_learner_dies_before_it_has_caught_up() {
-    let (moment, harm) = (Moment::Receiving, Harm::Kill);
-    let dies = AtMoment { moment, delay: Duration::ZERO, victim: None, harm, lasts: secs(14) };
+    let dies = at_moment(Moment::Receiving, secs(0), Harm::Kill, secs(14));
     for seed in [40, 140] {
         let plan = learners_come_to_node_4(13)
             .with(secs(13), dies.clone())
@@ -119,7 +118,7 @@ pub fn a_learner_is_removed_while_it_is_away() {
 #[ignore = "long: run by `just soak`"]
 pub fn a_zone_dies() {
     for seed in [401, 402] {
-        let knobs = Knobs { nodes: 6, starts: vec![secs(0); 6], zones: 3, ..fair(patient(moving(seed))) };
+        let knobs = Knobs { zones: 3, ..on_nodes(6, fair(patient(moving(seed)))) };
         let kills = [1, 4].map(|node| Kill { node: Target::Node(node), down: secs(14) });
         must_hold(knobs, Plan::empty(LENGTH).with_all(secs(14), kills).must_serve(secs(16), secs(27)));
     }
@@ -166,12 +165,7 @@ pub fn peers_notify_a_replica_that_was_replaced() {
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn everything_moves_at_once() {
-    let what = [MoveKind::Leader, MoveKind::Add, MoveKind::Remove];
-    let mut plan = repeated(secs(4), millis(400), 40, |n| Move {
-        what: what[n as usize % 3],
-        group: n as u64 * 7,
-        node: n as usize % 5,
-    });
+    let mut plan = repeated(secs(4), millis(400), 40, |n| nth_move(n, &MOVES, 7, 1));
     for n in 0..8 {
         plan = plan.with(secs(5 + n), SplitAt { key: 2 * n as usize + 1 });
         plan = plan.with(secs(5 + 2 * n), Kill { node: Target::Leader(n), down: millis(700) });
@@ -189,9 +183,7 @@ pub fn everything_moves_at_once() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn exports_go_on_while_replicas_move() {
-    let what = [MoveKind::Leader, MoveKind::Add, MoveKind::Remove];
-    let plan =
-        repeated(secs(5), millis(400), 30, |n| Move { what: what[n as usize % 3], group: 0, node: n as usize % 5 });
+    let plan = repeated(secs(5), millis(400), 30, |n| nth_move(n, &MOVES, 0, 1));
     let asks = |client: usize| {
         let step = |n: usize| {
             let (act, key) = if client < 4 { (Act::Export, 0) } else { (Act::Set(40), (7 * client + n) % 20) };
@@ -211,7 +203,7 @@ pub fn exports_go_on_while_replicas_move() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn replicas_that_were_not_replaced_resume() {
-    let knobs = Knobs { nodes: 4, starts: vec![secs(0); 4], ..moving(55) };
+    let knobs = on_nodes(4, moving(55));
     let kills = [2, 3].map(|node| Kill { node: Target::Node(node), down: secs(8) });
     let report = must_hold(knobs, Plan::empty(LENGTH).with_all(secs(10), kills));
     at_least(&report, "stores declared down", 2);

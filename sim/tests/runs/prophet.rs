@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::support::*;
 use matrixkv_sim::{
-    fault::{BadLinks, Drain, Fault, Isolate, Kill, Move, MoveKind, NewPorts, PowerLossAll, Split, Worse},
+    fault::{BadLinks, Drain, Fault, Isolate, Kill, MoveKind, NewPorts, PowerLossAll, Split, Worse},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
@@ -25,12 +25,7 @@ pub fn the_orders_of_an_old_prophet_come_late() {
         let knobs = patient(moving(seed));
         let links = Links { late: 0.1, late_by: millis(1500), ..knobs.links };
         let late = BadLinks { kind: Worse::Reorder, links, lasts: secs(24) };
-        let what = [MoveKind::Add, MoveKind::Remove];
-        let plan = repeated(secs(6), millis(250), 80, |n| Move {
-            what: what[n as usize % 2],
-            group: n as u64 * 5,
-            node: n as usize * 3 % 5,
-        });
+        let plan = repeated(secs(6), millis(250), 80, |n| nth_move(n, &[MoveKind::Add, MoveKind::Remove], 5, 3));
         let lasts = knobs.election_timeout() * 3;
         let plan = plan.every(secs(7), secs(4), 5, |_| Isolate { node: Target::ProphetLeader, lasts });
         let report = must_hold(knobs, plan.with(secs(5), late));
@@ -50,8 +45,7 @@ pub fn the_data_path_goes_on_without_prophet() {
     let dead: Vec<_> = (0..2).map(|node| Fault::from(Kill { node: Target::Node(node), down: lasts })).collect();
     for (seed, away) in [(47, dead), (147, vec![Split { side: vec![0, 1], lasts }.into()])] {
         // Use many clients: those that contact a partitioned node block, and others must remain free to send requests.
-        let knobs = crowd(fair(patient(moving(seed))));
-        let knobs = Knobs { nodes: 6, starts: vec![secs(0); 6], ..knobs };
+        let knobs = on_nodes(6, crowd(fair(patient(moving(seed)))));
         let plan = Plan::empty(LENGTH).with_all(secs(6), [0, 1].map(|node| Drain { node, lasts: secs(22) }));
         must_hold(knobs, plan.with_all(secs(14), away).must_serve(secs(16), secs(27)));
     }
@@ -107,7 +101,7 @@ pub fn nodes_join_around_the_first_user() {
 #[ignore = "long: run by `just soak`"]
 pub fn a_member_whose_file_says_one_replica_leads_prophet() {
     for seed in [61, 161] {
-        let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], joiners_replicas: Some(1), ..patient(moving(seed)) };
+        let knobs = Knobs { joiners_replicas: Some(1), ..on_nodes(3, patient(moving(seed))) };
         let plan = Plan::empty(LENGTH).with(secs(10), Kill { node: Target::Node(0), down: secs(12) });
         let report = must_hold(knobs, plan);
         assert_eq!(report.counters.get("replicas destroyed"), 0, "{report}");

@@ -3,7 +3,7 @@
 
 use matrixkv_sim::{
     fault::{Broken, Damage},
-    knobs::{Knobs, LONG_DOWN_TIME, Transport},
+    knobs::{Knobs, Transport},
     plan::Plan,
     record::{DONE, REFUSED, UNKNOWN},
     run::{Options, Report},
@@ -15,23 +15,19 @@ use crate::support::*;
 /// Returns knobs under which no shard splits, no silent store or replica is declared down, and clients hardly pause.
 fn calm(seed: u64, nodes: usize) -> Knobs {
     Knobs {
-        nodes,
         replicas: 3,
         large_value_bytes: 0,
-        starts: vec![secs(0); nodes],
         clients: 8,
         keys: 24,
         shards: 6,
         shard_capacity: 64 << 20,
         think_max: millis(40),
-        peer_down_time: LONG_DOWN_TIME,
-        store_down_time: LONG_DOWN_TIME,
         transport: Transport::Datagrams,
         // A cluster at an old version rejects requests that it does not know.
         old_builds: false,
         workloads: Default::default(),
         prophet_nodes: 3,
-        ..Knobs::draw_plain(seed)
+        ..on_nodes(nodes, patient(Knobs::draw_plain(seed)))
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use matrixkv_sim::{
     check::Moment,
-    fault::{ArmedCrash, AtMoment, BadLinks, Harm, Isolate, Kill, Worse},
+    fault::{ArmedCrash, BadLinks, Harm, Isolate, Kill, Worse},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
@@ -15,10 +15,8 @@ use crate::support::*;
 /// Returns knobs for one shard of many chunks on three nodes. Logs are compacted early, so a replica that was down
 /// needs a snapshot.
 fn chunky(seed: u64) -> Knobs {
-    let starts = vec![Duration::ZERO; 3];
-    let knobs =
-        Knobs { nodes: 3, starts, shards: 1, keys: 60, skew: 1, chunk_bytes: 64, compact_threshold: 4, ..moving(seed) };
-    patient(knobs)
+    let knobs = on_nodes(3, patient(moving(seed)));
+    Knobs { shards: 1, keys: 60, skew: 1, chunk_bytes: 64, compact_threshold: 4, ..knobs }
 }
 
 /// The receiver of a snapshot loses power during any of its disk operations: while it stages chunks, while it replaces
@@ -34,8 +32,7 @@ pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
             let away = secs(4) + secs(3) * n;
             let in_operation = |operation| ArmedCrash { node, operation, down };
             let delay = Duration::from_micros(300) * (n * n);
-            let (moment, harm) = (Moment::Installing, Harm::PowerLoss);
-            let while_it_is_installed = AtMoment { moment, delay, victim: None, harm, lasts: down };
+            let while_it_is_installed = at_moment(Moment::Installing, delay, Harm::PowerLoss, down);
             plan.with(away, Kill { node, down: millis(1200) })
                 .with(away + millis(1220), in_operation(u64::from(3 + 2 * n)))
                 .with(away + millis(1500), in_operation(u64::from(4 + 3 * n)))

@@ -5,15 +5,11 @@ use std::time::Duration;
 use crate::support::*;
 use matrixkv_sim::{
     check::Moment,
-    fault::{AtMoment, BadLinks, CutPair, Fault, Harm, Isolate, Kill, Move, MoveKind, SplitAt, Worse},
+    fault::{BadLinks, CutPair, Fault, Harm, Isolate, Kill, MoveKind, SplitAt, Worse},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
 };
-
-fn at_moment(moment: Moment, delay: Duration, harm: Harm, lasts: Duration) -> AtMoment {
-    AtMoment { moment, delay, victim: None, harm, lasts }
-}
 
 /// The log is compacted past a follower that was down, on links that lose every fifth envelope. Every replica must
 /// catch up in the end. Aims at liveness. Seen to fail when a lost snapshot is not sent again.
@@ -74,7 +70,7 @@ fn shards_split_while_a_follower_is_away() {
 #[ignore = "long: run by `just soak`"]
 pub fn stale_routes_everywhere() {
     for seed in [37, 137] {
-        let transfer = |n: u32| Move { what: MoveKind::Leader, group: 3 * n as u64, node: n as usize % 5 };
+        let transfer = |n| nth_move(n, &[MoveKind::Leader], 3, 1);
         let cut = |n: usize| CutPair { a: n % 5, b: (n + 1 + n / 5 % 4) % 5, lasts: millis(1100) };
         let plan = repeated(millis(2500), millis(250), 60, transfer);
         let plan = plan.every(millis(2500), millis(500), 24, |n| cut(n as usize));
@@ -89,15 +85,10 @@ pub fn stale_routes_everywhere() {
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn splits_in_quick_succession_while_replicas_move() {
-    let what = [MoveKind::Add, MoveKind::Remove];
     let knobs = splitting(38);
     let links = Links { late: 0.2, late_by: millis(1500), duplicate: 0.3, ..knobs.links };
     let late = BadLinks { kind: Worse::Reorder, links, lasts: secs(24) };
-    let plan = repeated(secs(4), millis(150), 80, |n| Move {
-        what: what[n as usize % 2],
-        group: n as u64 * 7,
-        node: n as usize * 3 % 5,
-    });
+    let plan = repeated(secs(4), millis(150), 80, |n| nth_move(n, &[MoveKind::Add, MoveKind::Remove], 7, 3));
     let plan = plan.every(millis(4500), millis(700), 10, |n| SplitAt { key: 2 * n as usize });
     let report = must_hold(knobs, plan.with(secs(5), late));
     at_least(&report, "splits applied", 30);

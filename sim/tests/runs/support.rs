@@ -4,7 +4,8 @@ use std::{cell::Cell, collections::BTreeSet, sync::Mutex, time::Duration};
 
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
-    fault::{AtProbe, EmptyFolder, Fault, Harm},
+    check::Moment,
+    fault::{AtMoment, AtProbe, EmptyFolder, Fault, Harm, Move, MoveKind},
     history::{Function, Operation, Outcome, operations},
     knobs::{KeyShape, Knobs, LONG_DOWN_TIME, Links, PROPHET_NODES, Transport},
     parallel::cores,
@@ -42,10 +43,14 @@ pub fn eager(knobs: Knobs) -> Knobs {
     Knobs { think_max: millis(10), ..knobs }
 }
 
+/// Sets the number of nodes, and starts them all at once.
+pub fn on_nodes(nodes: usize, knobs: Knobs) -> Knobs {
+    Knobs { nodes, starts: vec![Duration::ZERO; nodes], ..knobs }
+}
+
 /// Returns knobs for five nodes, busy clients, and a single shard that splits until each key has its own.
 pub fn splitting(seed: u64) -> Knobs {
-    let starts = vec![Duration::ZERO; 5];
-    Knobs { nodes: 5, starts, keys: 20, shards: 1, shard_capacity: 64, value_bytes_max: 200, ..busy(seed) }
+    Knobs { keys: 20, shards: 1, shard_capacity: 64, value_bytes_max: 200, ..on_nodes(5, busy(seed)) }
 }
 
 /// Returns knobs under which no shard splits, and stores and replicas are declared down after two seconds.
@@ -177,6 +182,20 @@ pub fn at_least(report: &Report, counter: &str, times: u64) {
 /// Returns a fault that restarts `node` with an empty data directory after one second.
 pub fn empty_folder(node: usize) -> EmptyFolder {
     EmptyFolder { node, down: secs(1), ahead: secs(0), also: Vec::new(), is_drained: false }
+}
+
+/// Returns a fault that applies `harm` to the next node that reaches `moment`, after `delay`.
+pub fn at_moment(moment: Moment, delay: Duration, harm: Harm, lasts: Duration) -> AtMoment {
+    AtMoment { moment, delay, victim: None, harm, lasts }
+}
+
+/// Returns command `n` of a series that cycles through `kinds`, and strides over the shards and five nodes.
+pub fn nth_move(n: u32, kinds: &[MoveKind], shard_stride: u64, node_stride: usize) -> Move {
+    Move {
+        what: kinds[n as usize % kinds.len()],
+        group: u64::from(n) * shard_stride,
+        node: n as usize * node_stride % 5,
+    }
 }
 
 /// Returns a fault that applies `harm` to the next node that reaches `probe`.

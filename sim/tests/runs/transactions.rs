@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv::types::ClusterVersion;
 use matrixkv_sim::{
     check::Moment,
-    fault::{AtMoment, BadLink, Harm, Reset, WallClockStep},
+    fault::{BadLink, Harm, Reset, WallClockStep},
     knobs::{Clients, KeyShape, Knobs, Links, Mix},
     plan::Plan,
     target::Target,
@@ -16,12 +16,10 @@ use crate::support::*;
 
 /// Returns knobs for three nodes with fast disks, a message `latency` in milliseconds, and almost no other requests.
 fn dense(seed: u64, latency: (u64, u64), request_deadline: Duration) -> Knobs {
-    let usual = patient(busy(seed));
+    let usual = on_nodes(3, patient(busy(seed)));
     let links =
         Links { latency: (millis(latency.0), millis(latency.1)), loss: 0.0, duplicate: 0.0, late: 0.0, ..usual.links };
     Knobs {
-        nodes: 3,
-        starts: vec![millis(0); 3],
         zones: 0,
         clients: 1,
         think_max: secs(2),
@@ -155,7 +153,7 @@ pub fn connections_break_under_decisions() {
 pub fn leaders_stall_at_their_commits() {
     let plan = repeated(secs(4), millis(600), 11, |n| {
         let harm = [Harm::Pause, Harm::DiskStall][n as usize % 2];
-        AtMoment { moment: Moment::Settled, delay: millis(0), victim: None, harm, lasts: millis(450) }
+        at_moment(Moment::Settled, secs(0), harm, millis(450))
     });
     must_transact(Knobs { tick: millis(100), ..dense(4, (1, 3), millis(300)) }, plan, secs(11));
 }

@@ -25,7 +25,7 @@ fn restart(node: usize) -> Kill {
 #[ignore = "long: run by `.ci/run`"]
 pub fn nodes_get_a_newer_build_one_after_the_other() {
     let nodes = 4;
-    let knobs = Knobs { nodes, starts: vec![millis(0); nodes], old_builds: true, ..fair(patient(busy(8))) };
+    let knobs = Knobs { old_builds: true, ..on_nodes(nodes, fair(patient(busy(8)))) };
     let plan = Plan::empty(secs(50))
         .every(secs(12), secs(5), nodes as u32, |n| restart(n as usize))
         .with(millis(28_600), restart(nodes - 1))
@@ -40,7 +40,7 @@ pub fn nodes_get_a_newer_build_one_after_the_other() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_held_upgrade_waits_for_the_administrator() {
-    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], clients: 3, ..fair(patient(busy(8))) };
+    let knobs = Knobs { clients: 3, ..on_nodes(3, fair(patient(busy(8)))) };
     let mut plan = Plan::empty(secs(40));
     for (at, node) in [(4, 0), (6, 1), (8, 2), (17, 1), (19, 1)] {
         plan = plan.with(secs(at), restart(node));

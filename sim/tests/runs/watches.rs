@@ -23,7 +23,7 @@ fn watched(seed: u64) -> Knobs {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn watches_go_on_over_splits_and_elections() {
-    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], merge_after: Duration::ZERO, ..watched(600) };
+    let knobs = Knobs { merge_after: Duration::ZERO, ..on_nodes(3, watched(600)) };
     let plan = repeated(secs(4), millis(600), 18, |n| match n % 2 {
         0 => Fault::from(SplitAt { key: n as usize * 5 / 2 % 12 }),
         _ => Move { what: MoveKind::Leader, group: n.into(), node: n as usize % 3 }.into(),
@@ -57,7 +57,7 @@ pub fn watchers_learn_of_lost_history() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn watchers_are_ahead_of_their_nodes() {
-    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(603) };
+    let knobs = Knobs { shard_capacity: 64 << 20, ..on_nodes(3, merging(603)) };
     let links = Links { late: 0.3, late_by: millis(400), ..knobs.links };
     let knobs =
         Knobs { keys: 3, clients: 6, think_max: millis(40), mix: Mix::Writes, ..knobs }.with(Watches { watches: 32 });
@@ -70,7 +70,7 @@ pub fn watchers_are_ahead_of_their_nodes() {
 /// A user watches a prefix, and loses the permission to read it. Aims at access control.
 #[test]
 pub fn a_watch_ends_with_the_rights_of_its_user() {
-    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(604) };
+    let knobs = Knobs { shard_capacity: 64 << 20, ..on_nodes(3, merging(604)) };
     let knobs = Knobs { has_users: true, clients: 1, ..knobs }
         .with(Rights { changes_users: true, ..Rights::default() })
         .with(Watches { watches: 1 });
@@ -82,7 +82,7 @@ pub fn a_watch_ends_with_the_rights_of_its_user() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn slow_watchers_are_cut_off_and_miss_nothing() {
-    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(602) };
+    let knobs = Knobs { shard_capacity: 64 << 20, ..on_nodes(3, merging(602)) };
     let knobs =
         Knobs { keys: 2, value_bytes_max: 100_000, think_max: millis(150), ..knobs }.with(Watches { watches: 16 });
     let report = must_hold(Knobs { history_bytes: Some(1 << 20), ..knobs }, Plan::empty(secs(32)));

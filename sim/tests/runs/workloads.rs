@@ -1,7 +1,5 @@
 //! Workloads that run alongside the register workload, under faults and with all invariants checked.
 
-use std::collections::BTreeSet;
-
 use matrixkv_sim::{
     fault::{CutPair, Fault, Isolate, Kill, Pause, PowerLossAll, Split, WallClockStep},
     knobs::{Clients, Knobs},
@@ -19,7 +17,7 @@ use crate::support::*;
 fn beside(seed: u64, workloads: &[Clients]) -> Knobs {
     let shard_capacity = if workloads.contains(&Clients::Set) { 1024 } else { 64 << 20 };
     let knobs = Knobs { shard_capacity, think_max: millis(40), ..splitting(seed) };
-    Knobs { workloads: workloads.iter().copied().collect::<BTreeSet<_>>(), ..knobs }
+    Knobs { workloads: workloads.iter().copied().collect(), ..knobs }
 }
 
 /// Returns a plan that continuously cycles through leader kills, cut links, partitions, leader isolation, leader pauses
@@ -182,9 +180,8 @@ fn locks_end_on_time() {
 
 /// Runs a short plan in which two wall clocks jump, followed by `outage`.
 fn outage_after_clock_steps(seed: u64, outage: Outage) {
-    let starts = vec![std::time::Duration::ZERO; 3];
-    let mut knobs = patient(Knobs { nodes: 3, prophet_nodes: 3, starts, clients: 2, shards: 2, ..busy(seed) });
-    knobs.set(Ttls { ages: false, outage });
+    let knobs = Knobs { prophet_nodes: 3, clients: 2, shards: 2, ..on_nodes(3, patient(busy(seed))) };
+    let knobs = knobs.with(Ttls { ages: false, outage });
     let step = |node, seconds| WallClockStep { node: Target::Node(node), seconds };
     let report = must_hold(knobs, Plan::empty(secs(8)).with(secs(1), step(0, 3600)).with(secs(2), step(1, i32::MIN)));
     at_least(&report, "outages with checked TTLs and retries", 1);
