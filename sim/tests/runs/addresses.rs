@@ -5,7 +5,7 @@
 use matrixkv::{planted::Bug, types::TraceEvent};
 use matrixkv_sim::{knobs::Knobs, plan::Plan, plan_file::PlanFile, run::Options, workload::Copies};
 
-use crate::support::{at_least, must_hold, passes, secs};
+use crate::support::*;
 
 /// node1 leads the shard when node3 joins. Prophet orders a replica on node3, and dies before node1 has node3's
 /// address.
@@ -95,9 +95,7 @@ lasts = "3s"
 #[ignore = "long: run by `.ci/run`"]
 fn an_address_that_arrives_during_a_write_does_not_count_as_saved() {
     for seed in 0..4 {
-        let PlanFile { mut knobs, plan, .. } = PlanFile::parse(TWO_JOIN).unwrap();
-        knobs.seed = seed;
-        passes(Options::of_plan(knobs, plan));
+        text_must_hold(seed, TWO_JOIN);
     }
 }
 

@@ -6,7 +6,6 @@ use matrixkv_sim::{
     fault::{BadNames, CutLink, Fault, NamesDo},
     knobs::{Knobs, Links, Transport},
     plan::Plan,
-    plan_file::PlanFile,
     target::Target,
 };
 
@@ -53,13 +52,9 @@ pub fn one_link_is_cut() {
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn an_isolated_node_lists_shards_without_waiting_for_each_member() {
+    let text = "heal-at = '3s'\nend-at = '5s'\nfault = [{ at = '2s', fault = 'names-slow' }]\n[knobs]\nnodes = 5\n\
+        clients = 1\nshards = 2\ntick = '60ms'\npeer-down-time = '2s'\nlast-faults = ['isolate', 'kill']";
     for seed in 0..8 {
-        let knobs = "nodes = 5, clients = 1, shards = 2, tick = '60ms', peer-down-time = '2s'";
-        let plan = format!(
-            "heal-at = '3s'\nend-at = '5s'\nfault = [{{ at = '2s', fault = 'names-slow' }}]\n\
-             knobs = {{ seed = {seed}, {knobs}, last-faults = ['isolate', 'kill'] }}"
-        );
-        let PlanFile { knobs, plan, .. } = PlanFile::parse(&plan).unwrap();
-        must_hold(knobs, plan);
+        text_must_hold(seed, text);
     }
 }

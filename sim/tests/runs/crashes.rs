@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::support::{self, *};
+use crate::support::*;
 use matrixkv::types::TraceEvent;
 use matrixkv_sim::{
     check::Moment,
@@ -17,14 +17,6 @@ use matrixkv_sim::{
     run::Report,
     target::Target,
 };
-
-/// Runs `plan`, and asserts that all invariants hold and that at least `times` faults of `kind` were injected.
-fn must_hold(knobs: Knobs, plan: Plan, kind: &str, times: u64) -> Report {
-    let report = support::must_hold(knobs, plan);
-    let happened = report.counters.faults(kind);
-    assert!(happened >= times, "{kind} happened {happened} times instead of {times}:\n{report}");
-    report
-}
 
 /// Returns knobs for many clients that contend on few keys.
 fn few_keys(seed: u64) -> Knobs {
@@ -42,7 +34,7 @@ fn with_elections(plan: Plan) -> Plan {
 #[ignore = "long: run by `just soak`"]
 pub fn leader_killed_with_proposals_in_flight() {
     let kill = |n| Kill { node: Target::Leader(n as u64), down: millis(300) };
-    must_hold(few_keys(1), repeated(secs(6), millis(1200), 24, kill), "kill-leader", 15);
+    must_survive(few_keys(1), repeated(secs(6), millis(1200), 24, kill), "kill-leader", 15);
 }
 
 /// A node loses power just after it has persisted and sent its vote. Aims at election safety. Seen to fail with the
@@ -52,7 +44,7 @@ pub fn leader_killed_with_proposals_in_flight() {
 pub fn power_lost_right_after_a_vote() {
     for seed in [4, 104] {
         let crash = |n: u32| at_moment(Moment::Voted, millis(u64::from(n) / 4), Harm::PowerLoss, millis(300));
-        must_hold(busy(seed), with_elections(repeated(secs(6), millis(1500), 16, crash)), "at-moment", 10);
+        must_survive(busy(seed), with_elections(repeated(secs(6), millis(1500), 16, crash)), "at-moment", 10);
     }
 }
 
@@ -64,7 +56,7 @@ pub fn power_lost_right_after_a_vote() {
 fn power_lost_inside_the_commit_of_a_vote() {
     for seed in [304, 404] {
         let crash = |n: u32| at_moment(Moment::Voting, secs(0), Harm::ArmedCrash(1 + u64::from(n) % 3), millis(300));
-        must_hold(busy(seed), with_elections(repeated(secs(6), millis(1200), 20, crash)), "at-vote", 12);
+        must_survive(busy(seed), with_elections(repeated(secs(6), millis(1200), 20, crash)), "at-vote", 12);
     }
 }
 
@@ -80,7 +72,7 @@ fn power_lost_inside_a_checkpoint() {
             CheckpointCrash { node, operation, down: millis(300) }
         };
         let knobs = Knobs { journal_bytes_max: 16 << 10, ..busy(seed) };
-        must_hold(knobs, repeated(secs(6), millis(1000), 23, crash), "checkpoint-crash", 18);
+        must_survive(knobs, repeated(secs(6), millis(1000), 23, crash), "checkpoint-crash", 18);
     }
 }
 
@@ -103,7 +95,7 @@ fn power_lost_after_a_sync_that_failed_and_a_restart() {
         };
         plan = plan.with(at, Kill { node, down }).with(at + millis(53), error).with(at + millis(900), lost);
     }
-    must_hold(knobs, plan, "disk-error", 15);
+    must_survive(knobs, plan, "disk-error", 15);
 }
 
 /// All nodes lose power at once, and every acknowledged write survives. Aims at durability and election safety. Seen to
@@ -114,7 +106,7 @@ pub fn all_nodes_lose_power_at_once() {
     let knobs = busy(5);
     let down = vec![millis(500); knobs.nodes];
     let plan = repeated(secs(6), secs(5), 4, |_| PowerLossAll { down: down.clone() });
-    must_hold(knobs, plan, "power-loss-all", 4);
+    must_survive(knobs, plan, "power-loss-all", 4);
 }
 
 /// A node is killed repeatedly during startup. Aims at identical replicas. Seen to fail with the planted bug
@@ -124,7 +116,7 @@ pub fn all_nodes_lose_power_at_once() {
 pub fn a_node_dies_at_every_moment_of_its_start() {
     let lives = (1..=12).map(|n| millis(n * n)).collect::<Vec<_>>();
     let plan = repeated(secs(6), secs(8), 3, |n| KillLoop { node: Target::Node(n as usize), lives: lives.clone() });
-    must_hold(busy(8), plan, "kill-loop", 20);
+    must_survive(busy(8), plan, "kill-loop", 20);
 }
 
 /// A node loses power during each of its first disk operations after a restart. Aims at election safety and durability.
@@ -137,7 +129,7 @@ pub fn power_lost_at_every_durable_step_of_a_start() {
     let crash = |n| ArmedCrash { node: node(n), operation: 1 + u64::from(n), down: millis(50) };
     let plan = repeated(secs(6), secs(1), 30, |n| Kill { node: node(n), down: millis(100) });
     let plan = plan.every(millis(6103), secs(1), 30, crash);
-    must_hold(knobs, plan, "armed-crash", 20);
+    must_survive(knobs, plan, "armed-crash", 20);
 }
 
 /// A leader that is partitioned together with its clients acknowledges no writes and serves no stale reads. Aims at
@@ -146,7 +138,7 @@ pub fn power_lost_at_every_durable_step_of_a_start() {
 #[ignore = "long: run by `.ci/run`"]
 pub fn leader_cut_off_with_clients_on_its_side() {
     let cut = |n| Isolate { node: Target::Leader(n as u64), lasts: secs(3) };
-    must_hold(few_keys(9), repeated(secs(6), secs(4), 6, cut), "cut-leader", 4);
+    must_survive(few_keys(9), repeated(secs(6), secs(4), 6, cut), "cut-leader", 4);
 }
 
 /// A node can send but not receive. It must step down from its leaderships, so that other nodes serve. As a follower it
@@ -165,8 +157,8 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
         let plan = Plan::empty(LENGTH).fail_for_good(&knobs, node, Failing::Deaf, secs(8), secs(25));
         // Allow two election timeouts for the leader to notice, and two more to elect a new leader.
         let plan = plan.must_serve(secs(10), secs(14)).must_serve(secs(14), secs(32));
-        let report = support::must_hold_recorded(knobs, plan);
-        support::at_least(&report, "fault cut-one-way", 4);
+        let report = must_hold_recorded(knobs, plan);
+        at_least(&report, "fault cut-one-way", 4);
         let facts = &report.recorded.as_ref().expect("the run was recorded").recording.facts;
         let mut leaders = BTreeMap::new();
         for (at, winner, fact) in facts {
@@ -188,7 +180,7 @@ pub fn one_way_cuts() {
     let cut = |n| CutOneWay { from: n as usize % 4, to: (n as usize + 1 + n as usize / 4) % 4, lasts: secs(2) };
     let plan =
         [0, 1, 2, 4, 5, 6].iter().fold(Plan::empty(LENGTH), |plan, n| plan.with(secs(6 + 3 * n), cut(*n as u32)));
-    must_hold(few_keys(11), plan, "cut-one-way", 6);
+    must_survive(few_keys(11), plan, "cut-one-way", 6);
 }
 
 /// A third of all envelopes are lost, a third are duplicated, and many are delayed, some past a restart of their
@@ -201,9 +193,9 @@ pub fn a_storm_of_duplicate_and_late_envelopes() {
     let storm = BadLinks { kind: Worse::Duplicate, links, lasts: secs(20) };
     let kill = |n: u32| Kill { node: Target::Leader(n.into()), down: millis(300) };
     let plan = Plan::empty(LENGTH).with(secs(6), storm).every(secs(8), secs(4), 4, kill);
-    let report = must_hold(knobs, plan, "duplicate", 1);
-    support::at_least(&report, "requests that came twice", 30);
-    support::at_least(&report, "messages lost", 1500);
+    let report = must_survive(knobs, plan, "duplicate", 1);
+    at_least(&report, "requests that came twice", 30);
+    at_least(&report, "messages lost", 1500);
 }
 
 /// A leader's process is killed. The other nodes notice that its address refuses connections, so every key is read and
@@ -220,7 +212,7 @@ pub fn a_dead_leader_is_replaced_before_the_time_out() {
         let kill = Kill { node: Target::Leader(n), down: secs(3) };
         plan = plan.with(at, kill).must_serve(at + millis(300), at + millis(2800));
     }
-    must_hold(knobs, plan, "kill-leader", 4);
+    must_survive(knobs, plan, "kill-leader", 4);
 }
 
 /// A leader's disk stalls for half a minute. Leadership moves, and every key is read and written during the stall. Aims
@@ -231,7 +223,7 @@ pub fn a_leaders_disk_stands_still() {
     for seed in [24, 224] {
         let stall = DiskStall { node: Target::Leader(seed), lasts: secs(30) };
         let plan = Plan::empty(secs(60)).with(secs(8), stall).must_serve(secs(13), secs(37));
-        must_hold(everywhere(seed), plan, "disk-stall", 1);
+        must_survive(everywhere(seed), plan, "disk-stall", 1);
     }
 }
 
@@ -241,10 +233,9 @@ pub fn a_leaders_disk_stands_still() {
 pub fn reads_pass_through_a_node_whose_disk_stands_still() {
     let knobs = Knobs { shards: 1, request_deadline: secs(5), ..on_nodes(3, patient(busy(1))) };
     let stall = DiskStall { node: Target::Leader(0), lasts: secs(14) };
-    let report =
-        support::must_hold_recorded(knobs, Plan { heal_at: secs(21), ..Plan::empty(secs(22)) }.with(secs(6), stall));
+    let report = must_hold_recorded(knobs, Plan { heal_at: secs(21), ..Plan::empty(secs(22)) }.with(secs(6), stall));
     assert_eq!(report.counters.faults("disk-stall"), 1);
-    let (asked, done) = support::requests(&report, Function::Get, secs(10), secs(15));
+    let (asked, done) = requests(&report, Function::Get, secs(10), secs(15));
     assert!(asked >= 5 && done == asked, "{done} of {asked} reads are done:\n{report}");
 }
 
@@ -257,7 +248,7 @@ pub fn a_disk_that_hangs_ends_its_node() {
     for seed in [124, 125] {
         let knobs = Knobs { disk_stall_max: secs(2), ..busy(seed) };
         let stall = |n| DiskStall { node: Target::Leader(n as u64), lasts: secs(8) };
-        let report = must_hold(knobs, repeated(secs(6), secs(11), 2, stall), "disk-stall", 2);
+        let report = must_survive(knobs, repeated(secs(6), secs(11), 2, stall), "disk-stall", 2);
         assert_eq!(report.counters.get("nodes that gave up their disk"), 2, "{report}");
     }
 }
@@ -278,7 +269,7 @@ pub fn broken_connections_change_no_leader() {
         let plan = repeated(secs(19), millis(400), 16, reset)
             .with_all(secs(6), [0, 1].map(|node| Drain { node, lasts: secs(23) }))
             .with_all(secs(14), [0, 1].map(|node| Kill { node: Target::Node(node), down: secs(15) }));
-        let report = must_hold(knobs, plan, "reset", 16);
+        let report = must_survive(knobs, plan, "reset", 16);
         assert_eq!(report.counters.get("leaders that changed after a reset"), 0, "{report}");
     }
 }
@@ -289,7 +280,7 @@ fn returns_empty(seed: u64, node: usize) -> Report {
     // Disable splits and late node starts, so that such a time occurs.
     let mut knobs = Knobs { shard_capacity: 64 << 20, ..busy(seed) };
     knobs.starts.fill(Duration::ZERO);
-    must_hold(knobs, plan, "empty-folder", 1)
+    must_survive(knobs, plan, "empty-folder", 1)
 }
 
 /// The first Prophet node returns with an empty data directory and an empty `join`. It must not bootstrap a second
@@ -314,8 +305,8 @@ pub fn the_first_prophet_node_returns_empty_and_alone() {
     for (seed, founding_wait, ahead) in [(356, secs(5), secs(2)), (456, secs(1), secs(5))] {
         let knobs = Knobs { founding_wait, ..patient(moving(seed)) };
         let empty = EmptyFolder { ahead, ..empty_folder(0) };
-        let report = must_hold(knobs, Plan::empty(secs(60)).with(secs(18), empty), "empty-folder", 1);
-        support::at_least(&report, "members that came back as another one", 1);
+        let report = must_survive(knobs, Plan::empty(secs(60)).with(secs(18), empty), "empty-folder", 1);
+        at_least(&report, "members that came back as another one", 1);
     }
 }
 
@@ -327,5 +318,5 @@ pub fn the_first_prophet_node_returns_empty_and_alone() {
 pub fn a_known_node_returns_empty() {
     returns_empty(30, 1);
     let report = returns_empty(130, 3);
-    support::at_least(&report, "stores that came back as another one", 1);
+    at_least(&report, "stores that came back as another one", 1);
 }

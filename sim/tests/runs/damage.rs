@@ -7,8 +7,7 @@ use matrixkv_sim::{
     knobs::{Clients, Keeper, KeyShape, Knobs, LastingFault},
     plan::Plan,
     plan_file::PlanFile,
-    run::{Options, Report, Verdict},
-    search::run,
+    run::{Options, Report},
     target::Target,
 };
 
@@ -17,9 +16,7 @@ use crate::support::*;
 const COLD_SEED: u64 = 1_798_744_755_153;
 
 fn endure(fault: LastingFault, seed: u64) -> Report {
-    let report = must_hold(Knobs::draw_lasting(seed).enduring(fault), Plan::empty(secs(8)));
-    at_least(&report, "fault lasting", 1);
-    report
+    must_survive(Knobs::draw_lasting(seed).enduring(fault), Plan::empty(secs(8)), "lasting", 1)
 }
 
 /// All nodes have corrupt values at the same time, and lose power during a repair. Then a verification must find a
@@ -46,10 +43,9 @@ fn only_ready_cycles_meet_the_page_again(seed: u64) {
     let knobs = Knobs::draw_lasting(COLD_SEED).enduring(LastingFault::DamagedFiles { nodes: 2 });
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("damage-{seed}-{}.log", std::process::id()));
     let options = Options::of_plan(Knobs { seed, ..knobs }, Plan::empty(millis(7500)));
-    let report = run(Options { log: Some(path.clone()), ..options });
+    let report = passes(Options { log: Some(path.clone()), ..options });
     let log = std::fs::read_to_string(&path).unwrap();
     std::fs::remove_file(path).unwrap();
-    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
     let mut damaged = BTreeSet::new();
     for line in log.lines().filter(|line| line.contains("ERROR a data file is corrupt")) {
         let is_first = damaged.insert(line.split_whitespace().nth(1));
@@ -147,8 +143,7 @@ pub fn a_node_whose_store_cannot_open_is_refilled() {
     let text = "heal-at = '12s'\nend-at = '13s'\nfault = [{ at = '10s', fault = 'bit-flip', part = 'log' }]\n[knobs]\n\
         nodes = 3\nshards = 1\nclients = 2";
     for seed in 1..5 {
-        let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
-        at_least(&must_hold(Knobs { seed, ..knobs }, plan), "fault bit-flip", 1);
+        at_least(&text_must_hold(seed, text), "fault bit-flip", 1);
     }
 }
 
@@ -184,8 +179,7 @@ pub fn entries_of_many_commands_meet_damaged_values() {
     let text = "heal-at = '12s'\nend-at = '13s'\nfault = [{ at = '6s', fault = 'bit-rot', lasts = '5s' }]\n[knobs]\n\
         nodes = 3\nshards = 1\nkeys = 60\nvalue-bytes-max = 100\nthink-max = '30ms'\njournal-bytes-max = 8192\n\
         disk-latency = ['2ms', '8ms']\nworkloads = ['transactions']";
-    let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
-    at_least(&must_hold(Knobs { seed: busy(1).seed, ..knobs }, plan), "fault bit-rot", 1);
+    at_least(&text_must_hold(busy(1).seed, text), "fault bit-rot", 1);
 }
 
 /// The slow scrub sleeps 19 times as long as its last step took, even if that step hit a stalled disk. The verification
@@ -195,6 +189,5 @@ fn a_verification_ends_the_rest_of_the_slow_scrub() {
     let text = "heal-at = '36s'\nend-at = '37s'\nfault = [{ at = '6s', fault = 'bit-rot', lasts = '4s' }, \
         { at = '10s', fault = 'disk-stall', node = 1, lasts = '25s' }]\n[knobs]\nnodes = 3\nshards = 1\nclients = 1\n\
         keys = 60\njournal-bytes-max = 8192\nscrub-interval = '1ms'";
-    let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
-    at_least(&must_hold(Knobs { seed: busy(1).seed, ..knobs }, plan), "verifications that found all data sound", 1);
+    at_least(&text_must_hold(busy(1).seed, text), "verifications that found all data sound", 1);
 }

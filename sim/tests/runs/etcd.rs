@@ -45,8 +45,7 @@ pub fn commits_of_replaced_sequencers_come_late() {
     let pause = |_| at_probe("an etcd sequencer sends a commit with revisions", Harm::Pause, secs(4));
     // Use a long deadline: the node would abandon the commit if its deadline passed during the pause.
     let knobs = Knobs { request_deadline: secs(6), ..serving_etcd(1, 8) };
-    let report = must_hold(knobs, repeated(secs(4), secs(5), 5, pause));
-    at_least(&report, "fault at-probe", 3);
+    let report = must_survive(knobs, repeated(secs(4), secs(5), 5, pause), "at-probe", 3);
     assert!(report.counters.reaches("an etcd sequencer is replaced by a failover").runs > 0, "{report}");
 }
 

@@ -1,13 +1,13 @@
 //! Scenarios with a fault that is never healed. Each seed of the profile `limits` draws one.
 
-use std::num::NonZeroU64;
+use std::{collections::HashSet, num::NonZeroU64};
 
 use matrixkv_sim::{
     invariant::Invariant,
     knobs::{Knobs, LastingFault},
     plan::{Plan, Profile},
     plan_file::PlanFile,
-    run::{Options, Report},
+    run::Options,
     search::run,
     workload::Damage,
 };
@@ -22,10 +22,6 @@ fn narrow_link(bytes_per_second: u64, missed_bytes: u64) -> LastingFault {
     LastingFault::NarrowLink { bytes_per_second: NonZeroU64::new(bytes_per_second).unwrap(), missed_bytes }
 }
 
-fn broken(report: &Report) -> Vec<Invariant> {
-    report.violations.iter().map(|violation| violation.invariant).collect()
-}
-
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn mild_faults_pass() {
@@ -35,7 +31,7 @@ fn mild_faults_pass() {
 }
 
 fn endure(fault: LastingFault) {
-    at_least(&must_hold(knobs(fault), Plan::empty(secs(8))), "fault lasting", 1);
+    must_survive(knobs(fault), Plan::empty(secs(8)), "lasting", 1);
 }
 
 /// Aims at service.
@@ -77,7 +73,7 @@ pub fn greedy_scans_starve_no_small_write() {
 #[ignore = "long: run by `.ci/run`"]
 fn a_needed_node_does_not_restart_for_each_shard_of_a_damaged_page() {
     let knobs = Knobs { seed: 4, keys: 20, shards: 20, ..knobs(LastingFault::DamagedFiles { nodes: 2 }) };
-    at_least(&must_hold(knobs, Plan::empty(secs(8))), "fault lasting", 1);
+    must_survive(knobs, Plan::empty(secs(8)), "lasting", 1);
 }
 
 /// A follower can declare a value lost while the leader is still searching for a copy. Aims at recovery.
@@ -95,19 +91,17 @@ fn a_distant_majority_is_poor_service() {
     let far = knobs(LastingFault::DistantNode { round_trip: millis(200) });
     let knobs = Knobs { nodes: 2, prophet_nodes: 1, replicas: 2, starts: vec![secs(0); 2], ..far };
     let report = run(Options::of_plan(knobs, Plan::empty(secs(8))));
-    assert_eq!(broken(&report), [Invariant::Service], "{report}");
+    let broken = Vec::from_iter(report.violations.iter().map(|violation| violation.invariant));
+    assert_eq!(broken, [Invariant::Service], "{report}");
 }
 
 #[test]
 fn the_plan_of_each_kind_can_be_saved_and_read() {
     let profile: Profile = "limits".parse().unwrap();
-    let mut kinds = Vec::new();
+    let mut kinds = HashSet::new();
     for seed in 0..120 {
         let Options { knobs, plan, .. } = Options::of_profile(seed, secs(20), &profile);
-        let kind = std::mem::discriminant(&knobs.lasting_fault.expect("each seed has one"));
-        if !kinds.contains(&kind) {
-            kinds.push(kind);
-        }
+        kinds.insert(std::mem::discriminant(&knobs.lasting_fault.expect("each seed has one")));
         let file = PlanFile { about: None, breaks: None, bug: None, knobs, plan };
         assert_eq!(PlanFile::parse(&file.text().unwrap()), Ok(file));
     }

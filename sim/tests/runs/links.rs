@@ -28,8 +28,7 @@ fn served_without(pairs: &[(usize, usize)], from: Duration) -> Plan {
 pub fn a_bridge_between_two_sides() {
     let across = [(0, 3), (0, 4), (1, 3), (1, 4)];
     for seed in [13, 113] {
-        let report = must_hold(everywhere(seed), served_without(&across, secs(14)));
-        at_least(&report, "fault cut-pair", 4);
+        must_survive(everywhere(seed), served_without(&across, secs(14)), "cut-pair", 4);
     }
 }
 
@@ -40,8 +39,7 @@ pub fn a_bridge_between_two_sides() {
 pub fn a_ring_of_overlapping_majorities() {
     let chords = [(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)];
     for seed in [14, 114] {
-        let report = must_hold(everywhere(seed), served_without(&chords, secs(14)));
-        at_least(&report, "fault cut-pair", 5);
+        must_survive(everywhere(seed), served_without(&chords, secs(14)), "cut-pair", 5);
     }
 }
 
@@ -56,8 +54,7 @@ pub fn links_that_flap_at_the_period_of_elections() {
         let flaps = (0..4).map(|a| Flapping { a, b: 4, every, lasts });
         let serve = |plan: Plan, from| plan.must_serve(secs(from), secs(from + 2));
         let plan = (14..26).step_by(2).fold(Plan::empty(LENGTH).with_all(secs(12), flaps), serve);
-        let report = must_hold(knobs, plan);
-        at_least(&report, "fault flapping", 4);
+        must_survive(knobs, plan, "flapping", 4);
     }
 }
 
@@ -72,8 +69,7 @@ pub fn swizzles_over_subsets() {
         let (order, back) = orders[n as usize % orders.len()];
         Swizzle { order: order.to_vec(), back: back.to_vec(), every: millis(300) }
     };
-    let report = must_hold(patient(splitting(16)), repeated(secs(6), secs(3), 8, swizzle));
-    at_least(&report, "fault swizzle", 8);
+    must_survive(patient(splitting(16)), repeated(secs(6), secs(3), 8, swizzle), "swizzle", 8);
 }
 
 /// Connections break in the middle of a frame, and no partial frame is accepted. Aims at linearizability. Seen to fail
@@ -85,8 +81,7 @@ pub fn connections_break_in_mid_frame() {
     let knobs = Knobs { transport: Transport::Streams, value_bytes_max: 4000, ..busy(18) };
     let nodes = knobs.nodes;
     let reset = |n: u32| Reset { a: n as usize % nodes, b: (n as usize + 1 + n as usize / nodes % 2) % nodes };
-    let report = must_hold(knobs, repeated(secs(6), millis(150), 150, reset));
-    at_least(&report, "fault reset", 150);
+    must_survive(knobs, repeated(secs(6), millis(150), 150, reset), "reset", 150);
 }
 
 /// Writes time out and commit late, after other writes, and none may be applied twice. Aims at linearizability. Seen to
@@ -124,7 +119,6 @@ pub fn strangers_are_refused_and_nothing_changes() {
     let knobs = Knobs { transport: Transport::Streams, ..patient(splitting(50)) };
     let all = [Who::Cluster, Who::Protocol, Who::HalfFrame];
     let plan = repeated(secs(6), millis(700), 30, |n| Stranger { node: n as usize % 5, who: all[n as usize % 3] });
-    let report = must_hold(knobs, plan);
-    at_least(&report, "fault stranger", 25);
+    let report = must_survive(knobs, plan, "stranger", 25);
     at_least(&report, "strangers refused", 15);
 }

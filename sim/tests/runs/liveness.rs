@@ -44,8 +44,7 @@ fn two_of_five_are_faulty_for_an_hour() {
         let from = FROM + STRETCH * n as u32;
         plan = plan.must_serve(from, from + STRETCH);
     }
-    let report = must_hold(knobs, plan);
-    at_least(&report, "fault cut-one-way", 16);
+    let report = must_survive(knobs, plan, "cut-one-way", 16);
     at_least(&report, "fault bad-link", 16);
 }
 
@@ -63,8 +62,7 @@ fn quiet_shards_miss_their_leader() {
             .with(secs(8), cut(Target::Node(4), secs(20)))
             .with(secs(14), cut(Target::Leader(seed), secs(14)))
             .must_serve(secs(17), secs(28));
-        let report = must_hold(knobs, plan);
-        at_least(&report, "fault cut-leader", 1);
+        let report = must_survive(knobs, plan, "cut-leader", 1);
         at_least(&report, "leaders that went quiet", 50);
     }
 }
@@ -109,8 +107,7 @@ fn a_slow_leader_gives_up() {
         let knobs = Knobs { think_max: millis(100), ..everywhere(seed) };
         let plan = Plan::empty(secs(60)).fail_for_good(&knobs, seed as usize % 3, Failing::Slow, secs(10), secs(35));
         let plan = (0..3).fold(plan, |plan, n| plan.must_serve(secs(15 + 10 * n), secs(25 + 10 * n)));
-        let report = must_hold(knobs, plan);
-        at_least(&report, "fault bad-link", 8);
+        let report = must_survive(knobs, plan, "bad-link", 8);
         gave_up += report.counters.get("leaders that gave up");
     }
     assert!(gave_up >= 3, "{gave_up}");

@@ -28,8 +28,7 @@ pub fn crashes_between_data_and_applied_index() {
     // slow disk makes it likely that the node is killed in the middle of a batch.
     let knobs = Knobs { batch_bytes_max: 64, disk_latency: (millis(5), millis(15)), ..patient(moving(3)) };
     let lossy = BadLinks { kind: Worse::Loss, links: Links { loss: 0.1, ..knobs.links }, lasts: secs(23) };
-    let report = must_hold(knobs, repeated(secs(6), millis(2600), 9, kills).with(secs(6), lossy));
-    at_least(&report, "fault kill-loop", 9);
+    must_survive(knobs, repeated(secs(6), millis(2600), 9, kills).with(secs(6), lossy), "kill-loop", 9);
 }
 
 /// Syncs take 30 ms and messages 1 ms, so a read that waited for a sync would stand out.
@@ -60,8 +59,7 @@ pub fn a_group_of_one_loses_power() {
     // Make commits slow enough that the power fails in the middle of one.
     let knobs = Knobs { replicas: 1, disk_latency: (millis(5), millis(15)), ..patient(splitting(6)) };
     let cut = |n: u32| PowerLoss { node: Target::Leader(n as u64), down: millis(300) };
-    let report = must_hold(knobs, repeated(secs(6), millis(700), 30, cut));
-    at_least(&report, "fault power-loss", 20);
+    must_survive(knobs, repeated(secs(6), millis(700), 30, cut), "power-loss", 20);
 }
 
 /// One clock jumps by an hour, drifts by 10% and freezes, and every key must be served throughout. Aims at
@@ -98,8 +96,7 @@ pub fn a_sync_fails_once() {
         operation: 1 + n as u64 * 5,
         down: millis(300),
     };
-    let report = must_hold(patient(busy(25)), repeated(secs(6), millis(1500), 15, error));
-    at_least(&report, "fault disk-error", 12);
+    must_survive(patient(busy(25)), repeated(secs(6), millis(1500), 15, error), "disk-error", 12);
 }
 
 /// Disks fail just before the faults are healed, and some nodes have not noticed yet, so healing must kill and restart
@@ -226,8 +223,7 @@ pub fn a_bit_flips_at_rest() {
         let fault = BitFlip { node: Target::Node(knobs.seed as usize % 4), part };
         // The second fault is for runs in which shards were moving at the time of the first.
         let plan = Plan::empty(LENGTH).with(secs(12), fault.clone()).with(secs(18), fault);
-        let report = must_hold(knobs, plan);
-        at_least(&report, "fault bit-flip", 1);
+        let report = must_survive(knobs, plan, "bit-flip", 1);
         report.counters
     };
     let noticed = |part, seeds: std::ops::Range<u64>, value_bytes_max| -> u64 {
@@ -269,8 +265,7 @@ pub fn a_node_returns_with_an_old_copy() {
             plan = plan.with(secs(4), Kill { node: Target::Node(node), down: millis(300) });
         }
         let plan = plan.with(secs(12), OldFolder { node, down: millis(500), ahead: secs(0) });
-        let report = must_hold(patient(moving(seed)), plan);
-        at_least(&report, "fault old-folder", 1);
+        let report = must_survive(patient(moving(seed)), plan, "old-folder", 1);
         at_least(&report, "old copies that ended their node", 1);
     }
 }
@@ -307,7 +302,6 @@ pub fn ten_times_the_clients_on_slow_disks() {
     let knobs = Knobs { clients: 80, requests_max: 6, ..crowd(patient(splitting(52))) };
     let overload = Overload { latency: millis(15), lasts: secs(15) };
     let plan = Plan::empty(LENGTH).with(secs(8), overload).must_serve(secs(25), LENGTH);
-    let report = must_hold(knobs, plan);
-    at_least(&report, "fault overload", 1);
+    let report = must_survive(knobs, plan, "overload", 1);
     at_least(&report, "operations refused", 500);
 }

@@ -11,11 +11,11 @@ use matrixkv_sim::{
     bugs::{Finder, finders},
     knobs::Knobs,
     plan_file::PlanFile,
-    run::{Options, Until, Verdict},
+    run::{Options, Until},
     search::{mutants::may_break, run},
 };
 
-use crate::support::share;
+use crate::support::{passes_as, share};
 
 const REGRESSIONS: &str = "tests/regressions";
 
@@ -60,8 +60,7 @@ fn each_regression_fails_with_its_reversal_and_passes_without() {
             report.violations.first().is_some_and(|violation| may_break(bug, violation.invariant))
         };
         let seed = (knobs.seed..knobs.seed + SEEDS_MAX).find(is_broken);
-        let report = run(options(seed.unwrap_or_else(|| panic!("{name} does not notice {}", bug.name()))));
-        assert_eq!(report.verdict(), Verdict::Passed, "{name}: {report}");
+        passes_as(name, options(seed.unwrap_or_else(|| panic!("{name} does not notice {}", bug.name()))));
     });
 }
 
@@ -71,7 +70,6 @@ fn plans_that_come_with_the_product_pass() {
     let plans = plans("../cfg/plans");
     assert!(!plans.is_empty(), "cfg/plans is empty");
     share(plans.into_iter().collect(), |(name, PlanFile { knobs, plan, .. })| {
-        let report = run(Options::of_plan(knobs, plan));
-        assert_eq!(report.verdict(), Verdict::Passed, "{name}: {report}");
+        passes_as(&name, Options::of_plan(knobs, plan));
     });
 }

@@ -16,15 +16,9 @@ use std::{
     process::Command,
 };
 
-use matrixkv_sim::{
-    foreign::TargetFile,
-    plan::Profile,
-    plan_file::PlanFile,
-    run::{Options, Verdict},
-    search::run,
-};
+use matrixkv_sim::{foreign::TargetFile, plan::Profile, plan_file::PlanFile, run::Options};
 
-use crate::support::share;
+use crate::support::{passes_as, share};
 
 const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/releases/39e3a0cc");
 
@@ -89,7 +83,6 @@ fn a_plan_may_name_each_probe_of_the_release() {
 fn plans_of_the_release_pass() {
     share(files("plans"), |path| {
         let PlanFile { knobs, plan, .. } = PlanFile::read(&path).unwrap();
-        let report = run(Options::of_plan(knobs, plan));
-        assert_eq!(report.verdict(), Verdict::Passed, "{}: {report}", path.display());
+        passes_as(&path.to_string_lossy(), Options::of_plan(knobs, plan));
     });
 }

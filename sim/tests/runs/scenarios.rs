@@ -8,14 +8,11 @@ use matrixkv_sim::{
     knobs::Knobs,
     plan::{LENGTH, Plan, Profile},
     plan_file::{PlanFile, check},
-    run::{Options, Verdict},
-    search::{
-        run,
-        scenarios::{Coverage, DIRECTED, Length, Scenario, features},
-    },
+    run::Options,
+    search::scenarios::{Coverage, DIRECTED, Length, Scenario, features},
 };
 
-use crate::support::{secs, share};
+use crate::support::{passes_as, secs, share};
 
 /// A fault or audit that takes more runs of its scenario than this to occur is too rare for a hunt to rely on.
 const TURNS_MAX: u64 = 16;
@@ -97,8 +94,7 @@ fn each_feature_scenario_and_fault_really_runs() {
         }
         has_run.extend(chosen);
         share(round, |(scenario, options)| {
-            let report = run(options);
-            assert_eq!(report.verdict(), Verdict::Passed, "{}: {report}", scenario.name);
+            let report = passes_as(scenario.name, options);
             println!("{} ({})", report.summary(), scenario.name);
             coverage.lock().unwrap().add(scenario, &report.counters);
         });

@@ -10,11 +10,11 @@ use matrixkv_sim::{
     plan::{LENGTH, Plan, Profile},
     plan_file::PlanFile,
     record::Counters,
-    run::{Options, Until, Verdict},
+    run::{Options, Until},
     search::run,
 };
 
-use crate::support::{busy, share};
+use crate::support::{busy, passes_as, share};
 
 type Seeds = [(&'static str, Range<u64>); 5];
 const SEEDS: Seeds =
@@ -53,8 +53,7 @@ fn must_pass(seeds: impl Iterator<Item = (&'static str, u64)>) -> Counters {
     let counters = Mutex::new(Counters::default());
     share(seeds.collect(), |(name, seed)| {
         let profile: Profile = name.parse().expect("it comes with the simulator");
-        let report = run(Options::of_profile(seed, LENGTH, &profile));
-        assert_eq!(report.verdict(), Verdict::Passed, "profile {name}: {report}");
+        let report = passes_as(&format!("profile {name}"), Options::of_profile(seed, LENGTH, &profile));
         counters.lock().expect("no holder panics").add_all(&report.counters);
     });
     counters.into_inner().expect("no holder panics")

@@ -10,6 +10,7 @@ use matrixkv_sim::{
     knobs::{KeyShape, Knobs, LONG_DOWN_TIME, Links, PROPHET_NODES, Transport},
     parallel::cores,
     plan::Plan,
+    plan_file::PlanFile,
     run::{Options, Report, Until, Verdict},
     script::{Script, Step},
     search::{mutants::may_break, run},
@@ -125,6 +126,19 @@ pub fn must_hold(knobs: Knobs, plan: Plan) -> Report {
     all_hold(Options::of_plan(knobs, plan))
 }
 
+/// Like `must_hold`, but also asserts that at least `times` faults of `kind` were injected.
+pub fn must_survive(knobs: Knobs, plan: Plan, kind: &str, times: u64) -> Report {
+    let report = must_hold(knobs, plan);
+    at_least(&report, &format!("fault {kind}"), times);
+    report
+}
+
+/// Like `must_hold`, for the `text` of a plan file and the given `seed`.
+pub fn text_must_hold(seed: u64, text: &str) -> Report {
+    let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
+    must_hold(Knobs { seed, ..knobs }, plan)
+}
+
 /// Like `must_hold`, but the report also contains a recording and the history.
 pub fn must_hold_recorded(knobs: Knobs, plan: Plan) -> Report {
     all_hold(Options { recording: true, ..Options::of_plan(knobs, plan) })
@@ -143,8 +157,13 @@ fn all_hold(options: Options) -> Report {
 
 /// Runs `options`, and asserts that the run passes. Plants no bug other than the one in `options`.
 pub fn passes(options: Options) -> Report {
+    passes_as("the run", options)
+}
+
+/// Like `passes`, but a failure shows the `name` of the run.
+pub fn passes_as(name: &str, options: Options) -> Report {
     let report = run(options);
-    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+    assert_eq!(report.verdict(), Verdict::Passed, "{name}: {report}");
     report
 }
 

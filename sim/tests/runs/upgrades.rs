@@ -69,10 +69,8 @@ fn killed_clusters_of_all_releases_are_migrated_under_power_cuts() {
 /// The archive of version 16 has a sweep that one replica applied before the migration, and another applies after it.
 #[test]
 fn a_tiny_threshold_does_not_change_the_entries_of_a_release() {
-    let text =
-        "heal-at = '1s'\nend-at = '2s'\n[knobs]\nseed = 1799463344542\nmigrates = true\nthresholds.sweep-rows = 1";
-    let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
-    assert_eq!(must_hold(knobs, plan).counters.get("clusters migrated"), 1);
+    let text = "heal-at = '1s'\nend-at = '2s'\n[knobs]\nmigrates = true\nthresholds.sweep-rows = 1";
+    assert_eq!(text_must_hold(1_799_463_344_542, text).counters.get("clusters migrated"), 1);
 }
 
 #[test]
