@@ -46,6 +46,13 @@ pub fn flush_all(engine: &Engine) {
     while engine.flush().unwrap() {}
 }
 
+/// Kills `process` and keeps the page cache. It is dropped behind the fence, so its destructors write nothing.
+pub fn kill<T>(disk: &SimDisk, process: T) {
+    disk.fence();
+    drop(process);
+    disk.revive();
+}
+
 /// Cuts the power and restores it. `process` is dropped behind the fence, so its destructors write nothing.
 pub fn power_cycle<T>(disk: &SimDisk, process: T) {
     disk.fence();

@@ -5,8 +5,6 @@ mod migration;
 mod repair;
 mod space;
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineError, EngineOptions, Table},
@@ -18,7 +16,7 @@ use matrixkv_sim::{
     search::engine::{Rows, Victim, open_and_shrink, path, powered, rows},
 };
 
-use crate::engines::{commit, open, power_cycle, put};
+use crate::engines::{commit, kill, open, power_cycle, put};
 
 const SEEDS: u64 = 20;
 const KILLS: u64 = 180;
@@ -38,27 +36,17 @@ fn run(seed: u64, bug: Option<Bug>) -> (Victim, u64) {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_commit_is_atomic_and_durable() {
-    let (mut kills, mut decided, mut failed_opens, mut lost) = (BTreeMap::new(), (0, 0), 0, (0, 0));
-    let mut compacted = 0;
     let victims = std::thread::scope(|scope| {
         let runs: Vec<_> = (0..SEEDS).map(|seed| scope.spawn(move || run(seed, None).0)).collect();
         runs.into_iter().map(|run| run.join().expect("the seed passes")).collect::<Vec<_>>()
     });
-    for victim in victims {
-        for (kill_kind, count) in victim.kills {
-            *kills.entry(kill_kind).or_insert(0) += count;
-        }
-        decided = (decided.0 + victim.decided.0, decided.1 + victim.decided.1);
-        failed_opens += victim.failed_opens;
-        compacted += victim.compacted;
-        lost = (lost.0 + victim.lost, lost.1 + victim.disk.counters().bytes_lost);
-    }
-    println!(
-        "{kills:?}; absent, there: {decided:?}; died while opening: {failed_opens}; commits, bytes lost: {lost:?}"
-    );
-    println!("{compacted} compactions were survived");
     // Check that the interesting cases occurred. Otherwise the test would prove nothing.
-    assert!(decided.0 > 50 && decided.1 > 50 && failed_opens > 50 && lost.0 > 50 && lost.1 > 100_000);
+    let total = |count: fn(&Victim) -> u64| victims.iter().map(count).sum::<u64>();
+    assert!(total(|victim| victim.decided.0) > 50, "too few failed commits were absent");
+    assert!(total(|victim| victim.decided.1) > 50, "too few failed commits were present");
+    assert!(total(|victim| victim.failed_opens) > 50, "too few starts were interrupted");
+    assert!(total(|victim| victim.lost) > 50, "too few commits were lost");
+    assert!(total(|victim| victim.disk.counters().bytes_lost) > 100_000, "too few bytes were lost");
 }
 
 /// Shows that each rule of the flush is necessary: without it, a crash loses rows or resurrects deleted ones.
@@ -103,12 +91,6 @@ fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
         plant(bug);
         let disk = powered(1, Trace::new());
         let open = || open(&disk).unwrap();
-        let restart = |engine: Engine| {
-            disk.fence();
-            drop(engine);
-            disk.revive();
-            open()
-        };
         let commit = |engine: &Engine, change: fn(&mut Batch, [u8; 16])| {
             let mut batch = Batch::new(engine.view());
             (0..400u128).for_each(|index| change(&mut batch, index.to_be_bytes()));
@@ -119,9 +101,13 @@ fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
         commit(&engine, |batch, key| batch.put_new(Table::Log, &key, vec![7; 1000].into()));
         engine.close_wal_segment().unwrap();
         assert!(engine.flush().unwrap(), "the flush has more parts");
-        let engine = restart(engine);
+        kill(&disk, engine);
+        let mut engine = open();
         commit(&engine, |batch, key| batch.delete(Table::Log, key.into()));
-        let engine = if restarts { restart(engine) } else { engine };
+        if restarts {
+            kill(&disk, engine);
+            engine = open();
+        }
         engine.view().scan(Table::Log, &[], &[]).unwrap().count()
     })
 }
@@ -136,28 +122,31 @@ fn a_row_that_an_interrupted_flush_has_written_can_be_removed() {
     }
 }
 
+/// Calls `case` with a new disk and the number of the disk operation that it must fail, counting up from 1 until `case`
+/// returns that the fault was never reached. Repeats that for each seed, and returns how many faults were reached.
+fn fail_each_operation(seeds: u64, mut case: impl FnMut(&SimDisk, u64) -> bool) -> usize {
+    let mut faults = 0;
+    for seed in 0..seeds {
+        println!("seed {seed}, after {faults} faults");
+        faults += (1_u64..).take_while(|&nth| case(&powered((seed << 32) | nth, Trace::new()), nth)).count();
+    }
+    faults
+}
+
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn an_engine_that_died_while_it_made_its_file_opens_again() {
-    let mut created = 0;
-    for seed in 0..8 {
-        for operation in 1.. {
-            let disk = powered(seed << 32 | operation, Trace::new());
-            disk.arm_crash(operation);
-            let engine = open(&disk);
-            let done = engine.is_ok();
-            assert_eq!(done, !disk.crashed(), "it opened without the operation that failed");
-            power_cycle(&disk, engine);
-            let engine = open(&disk).expect("it opens whatever is left");
-            assert_eq!(rows(&engine).expect("it can be read"), Rows::new());
-            created += 1;
-            if done {
-                break;
-            }
-        }
-    }
-    println!("{created} creations");
-    assert!(created > 8 * 10);
+    let cuts = fail_each_operation(8, |disk, operation| {
+        disk.arm_crash(operation);
+        let engine = open(disk);
+        let is_cut = disk.crashed();
+        assert_eq!(engine.is_err(), is_cut, "it opened without the operation that failed");
+        power_cycle(disk, engine);
+        let engine = open(disk).expect("it opens whatever is left");
+        assert_eq!(rows(&engine).expect("it can be read"), Rows::new());
+        is_cut
+    });
+    assert!(cuts > 8 * 9, "{cuts} cuts");
 }
 
 /// Creates a file of about two megabytes that is mostly free space, and returns its rows.
@@ -188,21 +177,14 @@ fn cut_inside_a_compaction(disk: &SimDisk, operation: u64, before: &Rows) -> boo
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_power_cut_inside_a_compaction_loses_nothing() {
-    let (mut cuts, mut lost) = (0, 0);
-    for seed in 0..8 {
-        for operation in 1.. {
-            let disk = powered(seed << 32 | operation, Trace::new());
-            let before = mostly_free(&disk);
-            let done = cut_inside_a_compaction(&disk, operation, &before);
-            lost += disk.counters().bytes_lost;
-            if done {
-                break;
-            }
-            cuts += 1;
-        }
-    }
-    println!("{cuts} cuts, {lost} bytes lost");
-    assert!(cuts > 8 * 40 && lost > 1_000_000);
+    let mut lost = 0;
+    let cuts = fail_each_operation(8, |disk, operation| {
+        let before = mostly_free(disk);
+        let done = cut_inside_a_compaction(disk, operation, &before);
+        lost += disk.counters().bytes_lost;
+        !done
+    });
+    assert!(cuts > 8 * 40 && lost > 1_000_000, "{cuts} cuts, {lost} bytes lost");
 }
 
 /// Commits batches so large that every second one triggers a checkpoint. Stops at the first disk error.
@@ -216,31 +198,23 @@ fn commit_much(engine: &Engine) -> Result<(), EngineError> {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_power_cut_after_an_error_and_a_restart_loses_nothing() {
-    let mut errors = 0;
-    for seed in 0..4 {
-        for operation in 1.. {
-            let disk = powered(seed << 32 | operation, Trace::new());
-            mostly_free(&disk);
-            disk.arm_error(operation);
-            let engine = open_and_shrink(&disk, &EngineOptions::default());
-            // redb does not report errors that it meets while it closes its file.
-            drop(engine.and_then(|(engine, _)| commit_much(&engine)));
-            let erred = disk.failed();
-            disk.revive();
-            let engine = open(&disk).expect("the disk errs once");
-            commit_much(&engine).expect("the disk errs once");
-            let expected = rows(&engine).expect("it can be read");
-            power_cycle(&disk, engine);
-            let found = open(&disk).and_then(|engine| rows(&engine));
-            assert!(found.is_ok_and(|found| found == expected), "seed {seed}: an error at operation {operation}");
-            if !erred {
-                break;
-            }
-            errors += 1;
-        }
-    }
-    println!("{errors} errors");
-    assert!(errors > 4 * 100);
+    let errors = fail_each_operation(4, |disk, operation| {
+        mostly_free(disk);
+        disk.arm_error(operation);
+        let engine = open_and_shrink(disk, &EngineOptions::default());
+        // redb does not report errors that it meets while it closes its file.
+        drop(engine.and_then(|(engine, _)| commit_much(&engine)));
+        let erred = disk.failed();
+        disk.revive();
+        let engine = open(disk).expect("the disk errs once");
+        commit_much(&engine).expect("the disk errs once");
+        let expected = rows(&engine).expect("it can be read");
+        power_cycle(disk, engine);
+        let found = open(disk).and_then(|engine| rows(&engine));
+        assert!(found.is_ok_and(|found| found == expected), "an error at operation {operation}");
+        erred
+    });
+    assert!(errors > 4 * 100, "{errors} errors");
 }
 
 /// Commits one row without a sync.
@@ -286,9 +260,7 @@ fn begin_alike(has_synced_record: bool) {
         lost_the_first += u64::from(expected == synced);
         commit_unsynced(&engine, "alike", &alike);
         expected.insert("alike".into(), alike);
-        disk.fence();
-        drop(engine);
-        disk.revive();
+        kill(&disk, engine);
         assert!(
             rows(&open()).expect("it can be read") == expected,
             "seed {seed}: rows of the first incarnation are back"
