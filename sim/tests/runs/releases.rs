@@ -1,8 +1,6 @@
 //! Checks that the simulator still accepts the commands, plans, profiles, targets and programs shown in the last
 //! release's manual. The files are in the workspace's `tests/releases/`.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs programs in the real world")]
-
 #[path = "../../../tests/releases/39e3a0cc/checker.rs"]
 mod checker;
 #[path = "../../../tests/releases/39e3a0cc/testing.rs"]

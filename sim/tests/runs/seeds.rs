@@ -80,7 +80,6 @@ fn the_same_seed_leaves_the_same_trace() {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs the program")]
 fn every_seed_takes_the_seconds_that_are_given() {
     let length = |seed: u64, flags: &[&str]| {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
@@ -94,7 +93,6 @@ fn every_seed_takes_the_seconds_that_are_given() {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs the program")]
 #[ignore = "long: run by `.ci/run`"]
 fn the_simulator_waits_for_its_children_if_its_parent_ignores_sigchld() {
     let script = "trap '' CHLD; exec \"$0\" twice --seed 100 --seconds 2";

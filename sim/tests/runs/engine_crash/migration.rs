@@ -1,7 +1,5 @@
 //! Tests the migration of a format 6 data directory on a disk that loses power, fails or is full.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the folder comes from an archive")]
-
 use std::{path::Path, process::Command};
 
 use bytes::Bytes;
