@@ -85,13 +85,9 @@ pub fn removed_replicas_are_gone_whatever_they_heard() {
 #[ignore = "long: run by `just soak`"]
 pub fn two_of_three_replicas_are_replaced() {
     for seed in [42, 142] {
-        let plan = Plan::empty(LENGTH).with_all(secs(8), [0, 1].map(|node| Drain { node, lasts: secs(12) })).every(
-            millis(8400),
-            millis(1700),
-            6,
-            |n| PowerLossAll { down: vec![millis(200) + millis(100) * n; 5] },
-        );
-        let report = must_hold(patient(moving(seed)), plan);
+        let plan = Plan::empty(LENGTH).with_all(secs(8), [0, 1].map(|node| Drain { node, lasts: secs(12) }));
+        let outage = |n: u32| PowerLossAll { down: vec![millis(200) + millis(100) * n; 5] };
+        let report = must_hold(patient(moving(seed)), plan.every(millis(8400), millis(1700), 6, outage));
         at_least(&report, "replicas destroyed", 6);
     }
 }
