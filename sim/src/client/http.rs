@@ -136,16 +136,16 @@ impl<G: Cluster> Client<G> {
     }
 
     /// Sends a write with an id to one node after another, until `read` maps a response to a definite outcome or the
-    /// attempts run out. Abandons the first copy after the timeout `patience`, so that the second copy races with it.
+    /// attempts run out. Abandons the first copy after `timeout`, so that the second copy races with it.
     pub async fn send_copies<T>(
         &mut self,
         node: usize,
         request: &Request,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
         read: fn(Response) -> Outcome<T>,
     ) -> Outcome<T> {
         let env = self.env.clone();
-        let mut outcome = abandon_after(&env, patience, self.send(node, request)).await.and_then(read);
+        let mut outcome = abandon_after(&env, timeout, self.send(node, request)).await.and_then(read);
         for copy in 1..COPIES_MAX {
             match outcome {
                 Err(Error::Unknown(_)) => self.cluster.sleep(BACK_OFF.1).await,

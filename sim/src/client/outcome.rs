@@ -94,14 +94,14 @@ pub async fn in_time<T>(env: &Platform, timeout: Duration, request: impl Future<
     within(env, timeout, request).await.unwrap_or_else(|| Err(Error::Unknown("no response in time".into())))
 }
 
-/// Awaits `request`, and abandons it after the timeout `patience`, if one is given.
+/// Awaits `request`, and abandons it after `timeout`, if one is given.
 pub async fn abandon_after<T>(
     env: &Platform,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
     request: impl Future<Output = Outcome<T>>,
 ) -> Outcome<T> {
-    match patience {
-        Some(patience) => within(env, patience, request).await.unwrap_or(Err(Error::Abandoned)),
+    match timeout {
+        Some(timeout) => within(env, timeout, request).await.unwrap_or(Err(Error::Abandoned)),
         None => request.await,
     }
 }

@@ -69,7 +69,7 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
         record.count("later pages of exports", 1);
         next = later.next;
     }
-    rows.iter().for_each(|(key, value)| ttl::judge_found(client, key, value, sent));
+    rows.iter().for_each(|(key, value)| ttl::check_unexpired(client, key, value, sent));
     // Check the pages received so far even if the export failed partway.
     let end = next.map_or(opening.end, |next| next.from);
     read.range = without_reserved(KeyRange { start: from.into(), end: exact(&end) });

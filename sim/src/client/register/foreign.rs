@@ -28,7 +28,7 @@ pub async fn perform<G: Cluster>(
 ) -> Found {
     let stored = Operation { key: store.stored_key(&operation.key), ..operation.clone() };
     let what = |why: &str| format!("node{node} answered a {:?} of {:?} with {why}", operation.f, operation.key);
-    match send(client, store, node, &stored).await.and_then(demand_written_by_clients) {
+    match send(client, store, node, &stored).await.and_then(check_value_format) {
         Err(Error::Refused(why)) => {
             store.excuses_itself(what(&why));
             Err(Error::Refused(why))
@@ -61,7 +61,7 @@ async fn send<G: Cluster>(client: &mut Client<G>, store: &ForeignStore, node: us
 }
 
 /// Returns an error unless the value that was read has the format of [`Client::new_value`].
-fn demand_written_by_clients(found: Option<String>) -> Found {
+fn check_value_format(found: Option<String>) -> Found {
     let Some(value) = found else { return Ok(None) };
     let numbers = value.strip_prefix('c').and_then(|rest| rest.trim_end_matches('.').split_once('-'));
     if numbers.is_some_and(|(client, count)| [client, count].iter().all(|number| number.parse::<u64>().is_ok())) {

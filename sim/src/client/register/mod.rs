@@ -124,7 +124,7 @@ impl<G: Cluster> Client<G> {
         self.conclude(&format!("{:?}", operation.f).to_lowercase(), node, sent, &outcome, || {
             format!("a {:?} of {}", operation.f, self.cluster.record().observer.reporter().key(&operation.key))
         });
-        ttl::judge(self, operation, &outcome, sent);
+        ttl::check(self, operation, &outcome, sent);
         let value = match &outcome {
             Ok(found) if matches!(operation.f, Function::Get | Function::Add) => Value::Text(found.clone()),
             _ => operation.recorded(),

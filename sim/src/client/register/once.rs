@@ -25,7 +25,7 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, key: String, va
     client.cluster.sleep(BACK_OFF.1).await;
     let is_changed = matches!(id, WriteId::IdempotencyKey(_)) && client.now().as_micros().is_multiple_of(3);
     if is_changed && client.cluster.knobs().all_know(ClusterVersion::RELEASE_0_2_0) {
-        demand_refusal_of_change(client, other, &write).await;
+        check_changed_retry(client, other, &write).await;
     } else {
         let _ = client.perform(other, &write).await;
     }
@@ -45,7 +45,7 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, key: String, va
 
 /// Sends a modified copy of a completed write with the same `Idempotency-Key`, and checks that the cluster does not
 /// execute both. The modification is a condition that never holds, so the history needs no entry for it.
-async fn demand_refusal_of_change(client: &mut Client<impl Cluster>, node: usize, write: &Operation) {
+async fn check_changed_retry(client: &mut Client<impl Cluster>, node: usize, write: &Operation) {
     let changed = write.request().with("if-match", "\"0\"");
     match client.send(node, &changed).await.map(|response| response.status) {
         Ok(422) => client.cluster.record().count("changed retries refused", 1),

@@ -41,7 +41,7 @@ pub async fn read_group(client: &mut Client<impl Cluster>, group: Clients, until
 /// Reads the keys with `prefix` through `node`, once.
 pub async fn read(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> Outcome<()> {
     let (known, sent) = (client.cluster.record().keys_asked(prefix), client.now());
-    let mut scan = Scan::of_prefix(prefix, order_by_turns(node), ROWS_MAX);
+    let mut scan = Scan::of_prefix(prefix, alternating_order(node), ROWS_MAX);
     // Earlier releases do not support the prefix parameter.
     scan.prefix.take_if(|_| client.cluster.knobs().old_builds);
     record_gets(client, node, &known, None);
@@ -52,7 +52,7 @@ pub async fn read(client: &mut Client<impl Cluster>, prefix: &str, node: usize) 
     let unknown = found.filter(|key| !known.contains(key)).collect();
     record_gets(client, node, &unknown, None);
     record_gets(client, node, &unknown, Some(pages));
-    judge_ttls(client, pages, sent);
+    check_ttls(client, pages, sent);
     client.demand_valid(node, &outcome, || "a scan".into());
     outcome.map(drop)
 }
@@ -65,10 +65,10 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
     let end = if first + count < knobs.keys { knobs.key(first + count) } else { String::new() };
     let range = KeyRange { start: start.clone().into(), end: end.into() };
     record_gets(client, node, &keys, None);
-    let outcome = client.page(node, &Scan::new(range, order_by_turns(first + count), ROWS_MAX)).await;
+    let outcome = client.page(node, &Scan::new(range, alternating_order(first + count), ROWS_MAX)).await;
     let pages = outcome.as_ref().map_or(&[][..], std::slice::from_ref);
     record_gets(client, node, &keys, Some(pages));
-    judge_ttls(client, pages, sent);
+    check_ttls(client, pages, sent);
     client.conclude("scan", node, sent, &outcome, || {
         format!("a scan from {}", client.cluster.record().observer.reporter().key(&start))
     });
@@ -77,13 +77,13 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
 
 /// Returns descending order for an odd `number`. The order is derived, because the client scripts in plans do not
 /// specify one.
-fn order_by_turns(number: usize) -> Order {
+fn alternating_order(number: usize) -> Order {
     Order::reversed_if(number % 2 == 1)
 }
 
-fn judge_ttls(client: &Client<impl Cluster>, pages: &[Page], sent: Duration) {
+fn check_ttls(client: &Client<impl Cluster>, pages: &[Page], sent: Duration) {
     for (key, value) in pages.iter().flat_map(|page| &page.rows) {
-        ttl::judge_found(client, &String::from_utf8_lossy(key), &String::from_utf8_lossy(value), sent);
+        ttl::check_unexpired(client, &String::from_utf8_lossy(key), &String::from_utf8_lossy(value), sent);
     }
 }
 

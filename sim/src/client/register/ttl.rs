@@ -31,13 +31,13 @@ pub fn record_expiry(client: &mut Client<impl Cluster>, operation: &Operation) {
 }
 
 /// Records the TTL of a successful write, or checks that a read did not return an expired value.
-pub fn judge(client: &Client<impl Cluster>, operation: &Operation, outcome: &Outcome<Option<String>>, sent: Duration) {
+pub fn check(client: &Client<impl Cluster>, operation: &Operation, outcome: &Outcome<Option<String>>, sent: Duration) {
     match (outcome, operation.ttl, &operation.value) {
         (Ok(_), Some(ttl), Some(value)) => {
             client.cluster.record().note_ttl(value, client.cluster.now(), ttl);
         }
         (Ok(found), None, _) if operation.f == Function::Get => {
-            found.iter().for_each(|found| judge_found(client, &operation.key, found, sent));
+            found.iter().for_each(|found| check_unexpired(client, &operation.key, found, sent));
         }
         _ => {}
     }
@@ -53,7 +53,7 @@ fn must_be_gone(client: &Client<impl Cluster>, key: &str, written: Duration, ttl
 
 /// Reports a violation if a read found a value that should have expired. In a trial's calm cluster a value must be gone
 /// 20 ms after its TTL, or slightly later if its leader changes.
-pub fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, sent: Duration) {
+pub fn check_unexpired(client: &Client<impl Cluster>, key: &str, found: &str, sent: Duration) {
     let record = client.cluster.record();
     let Some((written, ttl)) = record.ttl(found) else { return };
     if must_be_gone(client, key, written, ttl, sent) {

@@ -22,15 +22,15 @@ use crate::{
 const FLUSHING: f64 = 0.3;
 
 /// Checks these commands in a healed cluster. Fails with the last error if they are not served in time.
-pub async fn judge_all_keys<G: Cluster>(mut client: Client<G>) -> Result<(), String> {
+pub async fn check_all_keys<G: Cluster>(mut client: Client<G>) -> Result<(), String> {
     let (cluster, until) = (client.cluster.clone(), client.now() + G::SETTLES_WITHIN);
     let mut rng = seeded_rng(cluster.knobs().seed, "all keys");
     let flush =
         rng.chance(FLUSHING).then(|| pick(&mut rng, &["FLUSHDB", "FLUSHALL", "FLUSHDB ASYNC", "FLUSHALL SYNC"]));
     loop {
         let (node, env) = (pick(&mut rng, &cluster.nodes_up()), client.env.clone());
-        let judging = within(&env, until.saturating_sub(cluster.now()), judge(&mut client, node, flush, &mut rng));
-        let outcome = judging.await.unwrap_or(Err(Error::Abandoned));
+        let checking = within(&env, until.saturating_sub(cluster.now()), check(&mut client, node, flush, &mut rng));
+        let outcome = checking.await.unwrap_or(Err(Error::Abandoned));
         client.demand_valid(node, &outcome, || "the commands on all keys".into());
         match outcome {
             Ok(()) | Err(Error::Invalid(_)) => return Ok(()),
@@ -48,7 +48,7 @@ fn retry(failure: impl ToString) -> Error {
     Error::Refused(failure.to_string())
 }
 
-async fn judge<G: Cluster>(client: &mut Client<G>, node: usize, flush: Option<&str>, rng: &mut Rng) -> Outcome<()> {
+async fn check<G: Cluster>(client: &mut Client<G>, node: usize, flush: Option<&str>, rng: &mut Rng) -> Outcome<()> {
     let (other_node, bulk_keys) =
         (pick(rng, &client.cluster.nodes_up()), client.cluster.knobs().get::<Bulk>().bulk_keys);
     let (mut connection, mut other) = (client.connect_redis(node).await?, client.connect_redis(other_node).await?);

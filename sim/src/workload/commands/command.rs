@@ -53,7 +53,7 @@ enum Shape {
 
 /// The context needed to interpret a reply.
 #[derive(Clone, Copy)]
-pub(super) struct Reading {
+pub(super) struct ReplyContext {
     /// When the request was sent, and when its reply was received.
     pub times: (Duration, Duration),
     /// The version of the protocol.
@@ -319,7 +319,7 @@ impl<G: Cluster> Worker<G> {
     }
 }
 
-impl Reading {
+impl ReplyContext {
     /// Returns the bytes of a string reply, `Some(None)` for this protocol version's nil, and `None` for any other
     /// reply.
     fn text(self, reply: &Reply) -> Option<Option<Bytes>> {
@@ -333,27 +333,27 @@ impl Reading {
 
 impl Command {
     /// Returns what `reply` claims about each action, or `None` if it is not a valid reply to this command.
-    pub fn claims(&self, reply: &Reply, reading: Reading) -> Option<Claims> {
+    pub fn claims(&self, reply: &Reply, context: ReplyContext) -> Option<Claims> {
         let each = |claim: Claim| Some(vec![vec![claim]; self.actions.len()]);
         let number = if let Reply::Number(number) = reply { number.parse::<i64>().ok() } else { None };
         match (self.shape, reply) {
             (_, Reply::Error(why)) => each(Claim::Invalid).filter(|_| why.starts_with("ERR ")),
             (Shape::Ok, Reply::Status(word)) if word == "OK" => each(Claim::Done(true)),
-            (Shape::Ok, _) => each(Claim::Done(false)).filter(|_| reading.text(reply) == Some(None)),
+            (Shape::Ok, _) => each(Claim::Done(false)).filter(|_| context.text(reply) == Some(None)),
             (Shape::Flag, _) => each(Claim::Done(number.filter(|number| matches!(number, 0 | 1))? == 1)),
-            (Shape::Old, _) => each(Claim::Found(reading.text(reply)?)),
+            (Shape::Old, _) => each(Claim::Found(context.text(reply)?)),
             (Shape::Values, Reply::List(Some(values))) if values.len() == self.actions.len() => {
-                values.iter().map(|value| Some(vec![Claim::Found(reading.text(value)?)])).collect()
+                values.iter().map(|value| Some(vec![Claim::Found(context.text(value)?)])).collect()
             }
-            (Shape::Part(from, to), _) => each(Claim::Part(from, to, reading.text(reply)??)),
+            (Shape::Part(from, to), _) => each(Claim::Part(from, to, context.text(reply)??)),
             (Shape::Length, _) => each(Claim::Length(number?.try_into().ok()?)),
             (Shape::Type, Reply::Status(word)) if word == "string" || word == "none" => {
                 each(Claim::Exists(word == "string"))
             }
             (Shape::Count, _) => self.counted(number?),
             (Shape::Integer, _) => each(Claim::Leaves(number?.to_string().into())),
-            (Shape::Float, _) => each(Claim::Leaves(reading.text(reply)??)),
-            (Shape::Left(unit, time), _) => Some(vec![left(number?, unit, time, reading)?]),
+            (Shape::Float, _) => each(Claim::Leaves(context.text(reply)??)),
+            (Shape::Left(unit, time), _) => Some(vec![left(number?, unit, time, context)?]),
             (Shape::Values | Shape::Type, _) => None,
         }
     }
@@ -370,7 +370,7 @@ impl Command {
 }
 
 /// Returns the claims of a reply to `TTL` or a related command.
-fn left(number: i64, unit: Duration, time: Option<Duration>, reading: Reading) -> Option<Vec<Claim>> {
+fn left(number: i64, unit: Duration, time: Option<Duration>, context: ReplyContext) -> Option<Vec<Claim>> {
     let millis = |span: Duration| span.as_millis() as u64;
     let shown = match number {
         -2 => return Some(vec![Claim::Exists(false)]),
@@ -379,7 +379,7 @@ fn left(number: i64, unit: Duration, time: Option<Duration>, reading: Reading) -
     };
     // A reply in seconds is rounded to the nearest second.
     let (least, most) = (shown.saturating_sub(millis(unit) / 2), shown + millis(unit) / 2);
-    let (earliest, latest) = time.map_or((0, 0), |time| (millis(time), millis(time + reading.passed) + 1));
+    let (earliest, latest) = time.map_or((0, 0), |time| (millis(time), millis(time + context.passed) + 1));
     let left = most.checked_sub(earliest).map(|most| least.saturating_sub(latest)..=most);
     Some(vec![if time.is_some() { Claim::Ends(least..=most, left) } else { Claim::Left(Some(left?)) }])
 }

@@ -103,10 +103,10 @@ impl<G: Cluster> Worker<G> {
     /// could interrupt it.
     fn may_name_too_many(&self) -> bool {
         let cluster = &self.client.cluster;
-        let is_harmed =
+        let has_active_fault =
             || cluster.record().observer.reporter().faults().iter().any(|(span, _)| span.contains(&cluster.now()));
         let is_valid = cluster.knobs().all_know(ClusterVersion::RELEASE_0_2_0);
-        is_valid && !cluster.knobs().is_overloaded_on_purpose() && is_harmed()
+        is_valid && !cluster.knobs().is_overloaded_on_purpose() && has_active_fault()
     }
 
     fn draw_in_pipeline(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Line> {

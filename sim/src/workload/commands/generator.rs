@@ -49,7 +49,7 @@ struct Generator<G: Cluster> {
     /// The number of writes with an id made to the current keys.
     ids: usize,
     costly_rounds: usize,
-    /// The writes not yet reported to the sequential model. See [`Self::judge`].
+    /// The writes not yet reported to the sequential model. See [`Self::check_round`].
     writes: Vec<UniqueWrite>,
 }
 
@@ -117,7 +117,7 @@ impl<G: Cluster> Generator<G> {
         let hot = self.rng.below(KEYS as u64) as usize;
         let turns = join_all(self.workers[..count].iter_mut().map(|worker| worker.take_turn(&self.keys, hot))).await;
         self.costly_rounds += usize::from(self.model.unknown_writes().len() > CHEAP_UNKNOWN_MAX);
-        if !self.judge(turns) || self.ids >= IDS_MAX || self.costly_rounds == COSTLY_ROUNDS_MAX {
+        if !self.check_round(turns) || self.ids >= IDS_MAX || self.costly_rounds == COSTLY_ROUNDS_MAX {
             self.replace_keys().await;
         }
     }
@@ -127,9 +127,9 @@ impl<G: Cluster> Generator<G> {
     /// Each unique write is also reported to the sequential model, which detects a write applied twice even if no
     /// client reads it. But a TTL change legitimately writes the same value again. So a write is held back while its
     /// value may be current, and is dropped if the TTL changes meanwhile.
-    fn judge(&mut self, turns: Vec<Turn>) -> bool {
+    fn check_round(&mut self, turns: Vec<Turn>) -> bool {
         let (record, mut calls) = (self.client.cluster.record(), Vec::<Call>::new());
-        if turns.iter().any(|turn| turn.is_confused) {
+        if turns.iter().any(|turn| turn.is_ambiguous) {
             self.writes.clear();
             return false;
         }

@@ -61,7 +61,7 @@ fn condition(when: When, form: u64) -> Vec<(&'static str, String)> {
 }
 
 /// Builds a request for the write, using a random endpoint that can carry its key and value.
-fn carry(rng: &mut Rng, key: &Bytes, value: Option<&Bytes>, ttl: Option<String>) -> Request {
+fn write_request(rng: &mut Rng, key: &Bytes, value: Option<&Bytes>, ttl: Option<String>) -> Request {
     let query = |separator: char| ttl.as_ref().map_or(String::new(), |ttl| format!("{separator}ttl={ttl}"));
     let mark = pick(rng, &["", "", "\u{feff}"]);
     let post = |path: String, body: Value| Request::new("POST", path, format!("{mark}{body}"));
@@ -82,15 +82,15 @@ fn carry(rng: &mut Rng, key: &Bytes, value: Option<&Bytes>, ttl: Option<String>)
 
 /// The conditions of a read: the version that the client requires, and the version that it has cached.
 #[derive(Clone, Copy)]
-struct Known {
+struct ReadConditions {
     wanted: Option<u64>,
     cached: Option<u64>,
 }
 
-impl Known {
-    fn draw(rng: &mut Rng, key: &Key) -> Known {
+impl ReadConditions {
+    fn draw(rng: &mut Rng, key: &Key) -> ReadConditions {
         let wanted = rng.chance(0.15).then(|| key.draw_version(rng));
-        Known { wanted, cached: rng.chance(0.3).then(|| key.draw_version(rng)) }
+        ReadConditions { wanted, cached: rng.chance(0.3).then(|| key.draw_version(rng)) }
     }
 
     fn headers(self) -> Vec<(&'static str, String)> {
@@ -221,7 +221,7 @@ impl<G: Cluster> Worker<G> {
     async fn write(&mut self, keys: &Keys, slot: usize, Write { value, when, ttl, id }: Write) -> Option<bool> {
         let (number, id) = id.unzip();
         let ttl_text = ttl.map(|ttl| format!("{}ms", ttl.as_millis()));
-        let mut request = carry(&mut self.rng, &keys[slot].name, value.as_ref(), ttl_text).with_id(id.as_ref());
+        let mut request = write_request(&mut self.rng, &keys[slot].name, value.as_ref(), ttl_text).with_id(id.as_ref());
         // Derive the form from the write's number, so that all its duplicates have the same headers.
         request.headers.extend(condition(when, number.unwrap_or_else(|| self.rng.nonzero_id())));
         let has_version = !(matches!(&*request.path, "/set" | "/delete") && request.headers.is_empty());
@@ -242,8 +242,8 @@ impl<G: Cluster> Worker<G> {
     /// finds.
     async fn read(&mut self, keys: &Keys, slot: usize) -> Option<u64> {
         let (key, method) = (&keys[slot], pick(&mut self.rng, &["GET", "GET", "GET", "HEAD"]));
-        let known = Known::draw(&mut self.rng, key);
-        let mut request = Request { headers: known.headers(), ..Request::new(method, path(&key.name), "") };
+        let conditions = ReadConditions::draw(&mut self.rng, key);
+        let mut request = Request { headers: conditions.headers(), ..Request::new(method, path(&key.name), "") };
         let first = self.rng.below(12) as usize;
         let range = self.rng.chance(0.25).then(|| (first, first + self.rng.below(12) as usize));
         let ranged = range.filter(|_| self.rng.chance(0.3)).map(|_| key.draw_version(&mut self.rng));
@@ -257,7 +257,7 @@ impl<G: Cluster> Worker<G> {
                 None => None,
             };
             let range = range.filter(|_| ranged.is_none() || ranged == found);
-            let mut claims = match (response.status, known.instead(found), method, range) {
+            let mut claims = match (response.status, conditions.instead(found), method, range) {
                 (404, ..) => return Some(vec![vec![Claim::Exists(false), Claim::Version(found)]]),
                 (status, Some(instead), ..) => (status == instead).then(|| vec![Claim::Exists(true)])?,
                 (_, _, "GET", Some((first, last))) => range_claims(response, first, last)?,
@@ -276,7 +276,7 @@ impl<G: Cluster> Worker<G> {
     /// Sends `/get`, `/set` or `/delete` for the key in the first slot, which is valid UTF-8.
     async fn use_json_routes(&mut self, keys: &Keys) {
         let (name, value) = (String::from_utf8_lossy(&keys[0].name), self.client.new_value(0) + "\"\n\u{e9}");
-        let known = Known::draw(&mut self.rng, &keys[0]);
+        let conditions = ReadConditions::draw(&mut self.rng, &keys[0]);
         let (request, action) = match self.rng.below(5) {
             0 => (Request::post("/delete", json!({ "key": name })), Action::Remove(When::Always)),
             1 | 2 => {
@@ -285,12 +285,12 @@ impl<G: Cluster> Worker<G> {
             }
             _ => {
                 let request = Request::get(format!("/get?key={}", encoded(&name)));
-                (Request { headers: known.headers(), ..request }, Action::Read)
+                (Request { headers: conditions.headers(), ..request }, Action::Read)
             }
         };
         let claims = |response: &Response| {
             let version = Claim::Version(response.version());
-            if let Some(status) = known.instead(response.version()).filter(|_| action == Action::Read) {
+            if let Some(status) = conditions.instead(response.version()).filter(|_| action == Action::Read) {
                 return (response.status == status).then(|| vec![vec![version]]);
             }
             let body = Some(response.json())

@@ -85,7 +85,7 @@ impl Workload for Commands {
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if world.knobs().workloads.contains(&Clients::Commands) {
             phases.wait_for(Phase::Last).await;
-            audit(&world, Invariant::Converged, all_keys::judge_all_keys).await;
+            audit(&world, Invariant::Converged, all_keys::check_all_keys).await;
         } else if self != Commands::default() {
             let generators = (0..Clients::Commands.count()).map(|index| {
                 let mut client = Client::of_watcher(&world);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{
     Kind,
-    command::Reading,
+    command::ReplyContext,
     conversation::{Batch, Expects, Line},
     worker::{Exchange, Keys, Worker},
     wrong,
@@ -93,33 +93,33 @@ impl<G: Cluster> Worker<G> {
             };
             let received = self.client.now();
             let passed = received - sent + self.client.clocks.gain(sent, received);
-            let reading = Reading { times: (sent, received), version: connection.version, passed };
+            let context = ReplyContext { times: (sent, received), version: connection.version, passed };
             if let Expects::Hello(version) = line.expects {
                 connection.version = version;
             }
-            is_usable &= self.record_line(keys, line, reply, reading);
+            is_usable &= self.record_line(keys, line, reply, context);
         }
         is_usable
     }
 
     /// Records the reply to one line. Returns whether the connection is in the state that later lines expect.
-    fn record_line(&mut self, keys: &Keys, line: Line, reply: Outcome<Reply>, reading: Reading) -> bool {
-        let (request, times) = (shown(&line.words), reading.times);
+    fn record_line(&mut self, keys: &Keys, line: Line, reply: Outcome<Reply>, context: ReplyContext) -> bool {
+        let (request, times) = (shown(&line.words), context.times);
         match line.expects {
             Expects::Keys(command) => {
-                let exchange = Exchange::new(times, request, reply, |reply| command.claims(reply, reading));
+                let exchange = Exchange::new(times, request, reply, |reply| command.claims(reply, context));
                 self.record(keys, exchange, Guard::None, command.actions);
                 true
             }
             Expects::Exec(commands, watched) => {
                 let number = watched.as_ref().map(|watched| watched.number);
                 let aborted = number
-                    .filter(|_| matches!((&reply, reading.version), (Ok(Reply::List(None)), 2) | (Ok(Reply::Null), 3)));
+                    .filter(|_| matches!((&reply, context.version), (Ok(Reply::List(None)), 2) | (Ok(Reply::Null), 3)));
                 let queued: Vec<_> = commands.iter().map(|command| shown(&command.words)).collect();
                 let claims = |reply: &Reply| match reply {
                     Reply::List(Some(replies)) if replies.len() == commands.len() => {
                         let claims =
-                            commands.iter().zip(replies).map(|(command, reply)| command.claims(reply, reading));
+                            commands.iter().zip(replies).map(|(command, reply)| command.claims(reply, context));
                         Some(claims.collect::<Option<Vec<_>>>()?.concat())
                     }
                     _ => aborted.map(|_| Vec::new()),
@@ -136,10 +136,10 @@ impl<G: Cluster> Worker<G> {
                 self.record(keys, exchange, Guard::Watch(number), vec![(slot, Action::Read)])
             }
             other => {
-                let is_met = |reply: &Reply| other.is_met_by(reply, reading.version).then(Vec::new);
+                let is_met = |reply: &Reply| other.is_met_by(reply, context.version).then(Vec::new);
                 let exchange = Exchange::new(times, request, reply, is_met);
                 // After a refused `MULTI` the next commands run one by one.
-                self.turn.is_confused |= matches!(exchange.outcome, Err(Error::Refused(_)));
+                self.turn.is_ambiguous |= matches!(exchange.outcome, Err(Error::Refused(_)));
                 exchange.outcome.is_ok() || self.record(keys, exchange, Guard::None, Vec::new())
             }
         }

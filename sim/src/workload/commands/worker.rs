@@ -71,7 +71,7 @@ pub(super) struct Turn {
     pub calls: Vec<Call>,
     pub writes: Vec<UniqueWrite>,
     /// Whether the responses leave it unclear which commands the node ran. If so, the keys are replaced.
-    pub is_confused: bool,
+    pub is_ambiguous: bool,
 }
 
 /// A write of a value that no other write has.
@@ -214,7 +214,7 @@ impl<G: Cluster> Worker<G> {
         self.client.count(&outcome);
         self.client.count_for(Clients::Commands, &outcome);
         self.client.demand_served(self.node, sent, &outcome, || request.clone());
-        self.turn.is_confused |= matches!(outcome, Err(Error::Invalid(_)));
+        self.turn.is_ambiguous |= matches!(outcome, Err(Error::Invalid(_)));
         let mut claims = outcome.clone().unwrap_or_default().into_iter();
         let step = |(slot, action)| Step { slot, action, claims: claims.next().unwrap_or_default() };
         let steps: Vec<_> = actions.into_iter().map(step).collect();

@@ -15,7 +15,7 @@ const MOMENTS: [Moment; 6] =
 const REQUESTS: u64 = 80;
 
 /// The minimum time between two bursts.
-const REST: Duration = Duration::from_millis(1500);
+const INTERVAL_MIN: Duration = Duration::from_millis(1500);
 
 /// A burst starts after this long even if none of `MOMENTS` has occurred.
 const WAIT_MAX: Duration = Duration::from_secs(4);
@@ -29,6 +29,6 @@ pub async fn bursts(world: World, until: Duration) {
         pause(draw_soon(&mut rng, 5)).await;
         world.burst(REQUESTS);
         world.record().count(counter, 1);
-        sleep(REST).await;
+        sleep(INTERVAL_MIN).await;
     }
 }

@@ -39,7 +39,7 @@ enum Source {
 
 /// The state with which a client repeats a write after the shards have changed.
 #[derive(Default)]
-struct Echo {
+struct Retries {
     /// The client's last write with an id, if it was acknowledged.
     write: Option<Operation>,
     /// The count of splits, merge steps, snapshots and replica openings at the last repetition, and the time of that
@@ -51,10 +51,10 @@ struct Echo {
 }
 
 /// The maximum number of writes that a client repeats when it finishes.
-const LAST_ECHOES: usize = 12;
+const FINAL_RETRIES_MAX: usize = 12;
 
 /// The minimum time between two repetitions by one client.
-const ECHO_PERIOD: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The final reads of this many keys go through every node. Each further key is read through only one.
 const READ_EVERYWHERE: usize = 32;
@@ -76,7 +76,7 @@ pub async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Re
     let (nodes, keys) = (reader.cluster.nodes_up(), reader.cluster.knobs().keys);
     for (place, node) in nodes.iter().enumerate() {
         for key in (0..keys).filter(|key| *key < READ_EVERYWHERE || key % nodes.len() == place) {
-            reader.insist(*node, &Operation::get(reader.cluster.knobs().key(key)), until).await?;
+            reader.retry_until_served(*node, &Operation::get(reader.cluster.knobs().key(key)), until).await?;
         }
     }
     Ok(())
@@ -87,7 +87,7 @@ pub async fn write_all<G: Cluster>(mut client: Client<G>) -> Result<(), String> 
     let (nodes, keys, until) =
         (client.cluster.nodes_up(), client.cluster.knobs().keys, client.now() + G::SETTLES_WITHIN);
     for (key, node) in (0..keys).step_by(keys.div_ceil(READ_EVERYWHERE)).zip(nodes.iter().cycle()) {
-        client.insist_on_write(*node, key, until).await?;
+        client.write_until_served(*node, key, until).await?;
     }
     Ok(())
 }
@@ -104,9 +104,9 @@ pub async fn serve_all<G: Cluster>(
     let mut client = Client::new(cluster, number);
     for key in 0..client.cluster.knobs().keys {
         let name = client.cluster.knobs().key(key);
-        client.insist_on_write(nodes[key % nodes.len()], key, until).await?;
+        client.write_until_served(nodes[key % nodes.len()], key, until).await?;
         for node in &nodes {
-            client.insist(*node, &Operation::get(name.clone()), until).await?;
+            client.retry_until_served(*node, &Operation::get(name.clone()), until).await?;
         }
     }
     Ok(())
@@ -145,7 +145,7 @@ impl Source {
                     |act: Act| only_reads.is_none_or(|reads| act.is_read() == reads && !matches!(act, Act::Swap(_)));
                 let step = loop {
                     let step = draw(knobs, own, rng, last_was_done);
-                    if fits(step.act) && (!own.meets_cold(&step, knobs) || rng.chance(COLD_IS_MET)) {
+                    if fits(step.act) && (!own.touches_cold_key(&step, knobs) || rng.chance(COLD_ACCESS_RATE)) {
                         break step;
                     }
                 };
@@ -161,7 +161,7 @@ impl Keys {
         key > 0 && (knobs.keys - 1 - key).checked_rem(self.cold_every) == Some(0)
     }
 
-    fn meets_cold(self, step: &Step, knobs: &Knobs) -> bool {
+    fn touches_cold_key(self, step: &Step, knobs: &Knobs) -> bool {
         let count = if let Act::Scan(count) | Act::DeleteRange(count) = step.act { count } else { 1 };
         (step.key..knobs.keys).take(count).any(|key| self.is_cold(key, knobs))
     }
@@ -183,10 +183,10 @@ const FIRST_WRITES: u64 = 10;
 
 /// The odds of the rare requests. One read in this many is a scan. About one write in this many has an empty value, and
 /// likewise a TTL, duplicates, or a large value if the run has those.
-const SELDOM: u64 = 16;
+const RARE_ODDS: u64 = 16;
 
 /// The fraction of drawn requests for a cold key that are actually sent.
-const COLD_IS_MET: f64 = 0.02;
+const COLD_ACCESS_RATE: f64 = 0.02;
 
 /// The maximum length of appended text, in bytes.
 const APPENDED_BYTES_MAX: usize = 200;
@@ -210,15 +210,15 @@ fn draw(knobs: &Knobs, own: Keys, rng: &mut Rng, last_was_done: Option<bool>) ->
     // Append only if values are short, because long, growing values overwhelm the checker.
     let appends = knobs.value_bytes_max <= APPENDED_BYTES_MAX && knobs.large_value_bytes == 0;
     let act = match rng.below(10) {
-        0..5 if rng.below(SELDOM) == 0 => Act::Scan(rng.between(1, knobs.keys as u64) as usize),
-        0..5 if own.exports && rng.below(SELDOM) == 0 => {
+        0..5 if rng.below(RARE_ODDS) == 0 => Act::Scan(rng.between(1, knobs.keys as u64) as usize),
+        0..5 if own.exports && rng.below(RARE_ODDS) == 0 => {
             Act::ExportSlowly(pick(rng, &[0, 0, 0, 20, 20, 200, 200, 3000]))
         }
         0..5 => Act::Get,
         5 if own.deletes_ranges && rng.chance(0.25) => Act::DeleteRange(rng.between(1, RANGE_KEYS_MAX) as usize),
         5 => Act::Delete,
         6 => Act::Swap(rng.between(1, knobs.value_bytes_max as u64) as usize),
-        _ => match (rng.below(SELDOM), rng.between(1, knobs.value_bytes_max as u64) as usize) {
+        _ => match (rng.below(RARE_ODDS), rng.between(1, knobs.value_bytes_max as u64) as usize) {
             (0, _) => Act::Set(0),
             (1, _) if knobs.large_value_bytes > 0 => Act::Set(knobs.large_value_bytes),
             // A key gets either appends or TTLs. The history records an expiry as the end of one value, which an append
@@ -235,7 +235,7 @@ fn draw(knobs: &Knobs, own: Keys, rng: &mut Rng, last_was_done: Option<bool>) ->
 
 impl<G: Cluster> Client<G> {
     async fn work(mut self, own: Keys, mut source: Source, until: Duration) {
-        let (mut last_was_done, mut echo) = (true, Echo::default());
+        let (mut last_was_done, mut retries) = (true, Retries::default());
         while let Some(mut step) = source.next(self.cluster.knobs(), own, self.number, last_was_done) {
             if let Some(store) = self.cluster.foreign() {
                 step.act = foreign::plain(&store, step.act);
@@ -247,18 +247,19 @@ impl<G: Cluster> Client<G> {
                 self.cluster.think(step.think).await;
             }
             if self.cluster.now() >= until {
-                return self.echo_sessions(echo.in_sessions, step.node).await;
+                return self.retry_session_writes(retries.in_sessions, step.node).await;
             }
             if own.repeats_writes {
-                self.echo(&mut echo, step.node).await;
+                self.retry_after_change(&mut retries, step.node).await;
             }
             let number = self.cluster.record().asks(self.number, step, self.cluster.now());
-            last_was_done = !has_failed(&self.take_step(own, step, &mut echo).await);
+            last_was_done = !has_failed(&self.take_step(own, step, &mut retries).await);
             self.cluster.record().answered(number, self.cluster.now());
         }
     }
 
-    async fn take_step(&mut self, own: Keys, Step { node, act, key: index, .. }: Step, echo: &mut Echo) -> Outcome<()> {
+    async fn take_step(&mut self, own: Keys, step: Step, retries: &mut Retries) -> Outcome<()> {
+        let Step { node, act, key: index, .. } = step;
         let key = self.cluster.knobs().key(index);
         let operation = match act {
             Act::Get => Operation::get(key),
@@ -277,10 +278,10 @@ impl<G: Cluster> Client<G> {
             Act::SetOnce(bytes) => {
                 let value = self.new_value(bytes);
                 let outcome = once::set(self, node, key, value).await;
-                echo.write = outcome.clone().ok();
-                echo.in_sessions
-                    .extend(echo.write.clone().filter(|write| matches!(write.id, Some(WriteId::Session(..)))));
-                echo.in_sessions.truncate(LAST_ECHOES);
+                retries.write = outcome.clone().ok();
+                let in_session = retries.write.clone().filter(|write| matches!(write.id, Some(WriteId::Session(..))));
+                retries.in_sessions.extend(in_session);
+                retries.in_sessions.truncate(FINAL_RETRIES_MAX);
                 return outcome.map(drop);
             }
             Act::Scan(count) => return scan::read_some(self, node, index, count).await,
@@ -307,10 +308,10 @@ impl<G: Cluster> Client<G> {
 
     /// Writes `key`, retrying until `until`. A write with an unknown outcome may still take effect, so each attempt
     /// uses a new value.
-    async fn insist_on_write(&mut self, node: usize, key: usize, until: Duration) -> Result<(), String> {
+    async fn write_until_served(&mut self, node: usize, key: usize, until: Duration) -> Result<(), String> {
         loop {
             let write = Operation::set(self.cluster.knobs().key(key), self.new_value(0));
-            match self.insist(node, &write, Duration::ZERO).await {
+            match self.retry_until_served(node, &write, Duration::ZERO).await {
                 Err(_) if self.cluster.now() < until => self.cluster.sleep(BACK_OFF.1).await,
                 end => return end,
             }
@@ -319,17 +320,17 @@ impl<G: Cluster> Client<G> {
 
     /// If shards have changed, repeats the last write through `node`, and scans across a shard boundary. The model and
     /// the history detect it if the write is applied again.
-    async fn echo(&mut self, echo: &mut Echo, node: usize) {
+    async fn retry_after_change(&mut self, retries: &mut Retries, node: usize) {
         let cluster = self.cluster.clone();
         let (observer, knobs, now) = (&cluster.record().observer, cluster.knobs(), cluster.now());
         let tally = observer.model().tally.clone();
         let changes = tally.splits + tally.merge_steps + tally.snapshots + tally.opened;
         // Skip this after a recovery, which may have lost the write's id.
-        if changes == echo.changes || now < echo.at + ECHO_PERIOD || observer.model().shards.recovered() > 0 {
+        if changes == retries.changes || now < retries.at + RETRY_INTERVAL || observer.model().shards.recovered() > 0 {
             return;
         }
-        (echo.changes, echo.at) = (changes, now);
-        if let Some(write) = &echo.write {
+        (retries.changes, retries.at) = (changes, now);
+        if let Some(write) = &retries.write {
             let _ = self.perform(node, write).await;
             cluster.record().count("writes repeated after a change of shards", 1);
         }
@@ -341,7 +342,7 @@ impl<G: Cluster> Client<G> {
 
     /// Repeats `writes` at the end of the run. The model detects a write that is applied again, no matter when its
     /// session was lost.
-    async fn echo_sessions(&mut self, writes: Vec<Operation>, node: usize) {
+    async fn retry_session_writes(&mut self, writes: Vec<Operation>, node: usize) {
         for write in writes {
             // Stop after a recovery, which may have lost the session, and at an unresponsive node, which would prolong
             // the run.
@@ -354,7 +355,7 @@ impl<G: Cluster> Client<G> {
     }
 
     /// Retries an operation until it succeeds, or fails at `until`.
-    async fn insist(&mut self, node: usize, operation: &Operation, until: Duration) -> Result<(), String> {
+    async fn retry_until_served(&mut self, node: usize, operation: &Operation, until: Duration) -> Result<(), String> {
         while let Err(error) = self.operate(node, operation).await {
             if let Err(error) = self.back_off(error, until).await {
                 let key = self.cluster.record().observer.reporter().key(&operation.key);

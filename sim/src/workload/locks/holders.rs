@@ -66,7 +66,7 @@ impl Contest {
         let mut rng = seeded_rng(world.knobs().seed, &format!("holder {number}"));
         loop {
             world.sleep(rng.duration(BACK_OFF.0, BACK_OFF.1)).await;
-            let (ttl, asked, before) = (pick(&mut rng, &TTLS), world.now(), self.state().newest);
+            let (ttl, requested, before) = (pick(&mut rng, &TTLS), world.now(), self.state().newest);
             let taken = match rng.below(3) {
                 0 => client.try_lock(KEY, ttl).await.ok().flatten(),
                 1 => client.lock(KEY, ttl).await.ok(),
@@ -77,7 +77,7 @@ impl Contest {
                 }
             };
             let Some(lock) = taken.map(Arc::new) else { continue };
-            self.judge_grant(&lock, asked, before);
+            self.check_grant(&lock, requested, before);
             // Write without checking that the lock is still held, as a program would after a pause.
             for _ in 0..rng.between(1, 3) {
                 world.sleep(rng.duration(Duration::ZERO, ttl)).await;
@@ -89,18 +89,18 @@ impl Contest {
             }
             self.state().open.remove(&lock.token());
             if let Some(lock) = Arc::into_inner(lock).filter(|_| rng.chance(0.7)) {
-                self.unlock(lock, asked, ttl).await;
+                self.unlock(lock, requested, ttl).await;
             }
         }
     }
 
-    /// Releases a lock that was requested at `asked`, and checks the result.
-    async fn unlock(&self, lock: Lock, asked: Duration, ttl: Duration) {
+    /// Releases a lock that was requested at `requested`, and checks the result.
+    async fn unlock(&self, lock: Lock, requested: Duration, ttl: Duration) {
         let (token, was_held, sent, newest) = (lock.token(), lock.is_held(), self.world.now(), self.state().newest);
         let Ok(is_released) = lock.unlock().await else { return };
         // A holder considers its lock lost a tenth of the TTL before the key can expire. Rely on half of that margin.
         let now = self.world.now();
-        let is_unexpired = was_held && now - sent < ttl / 20 && self.clocks.gain(asked, now).is_zero();
+        let is_unexpired = was_held && now - sent < ttl / 20 && self.clocks.gain(requested, now).is_zero();
         if is_released && token < newest {
             self.fail(format!("`unlock` of token {token} returns true after the grant of {newest}"));
         } else if !is_released && is_unexpired {
@@ -109,15 +109,15 @@ impl Contest {
     }
 
     /// Checks a granted lock. `before` was the newest token when the program requested it.
-    fn judge_grant(&self, lock: &Arc<Lock>, asked: Duration, before: u64) {
+    fn check_grant(&self, lock: &Arc<Lock>, requested: Duration, before: u64) {
         let (mut state, token) = (self.state(), lock.token());
         self.world.record().count("locks granted", 1);
         state.newest = state.newest.max(token);
-        if state.open.insert(token, (lock.clone(), asked)).is_some() || token <= before {
+        if state.open.insert(token, (lock.clone(), requested)).is_some() || token <= before {
             self.fail(format!("token {token} is granted after {before}, or twice"));
         }
-        for (older, (lock, asked)) in state.open.range(..state.newest) {
-            if lock.is_held() && self.clocks.gain(*asked, self.world.now()).is_zero() {
+        for (older, (lock, requested)) in state.open.range(..state.newest) {
+            if lock.is_held() && self.clocks.gain(*requested, self.world.now()).is_zero() {
                 self.fail(format!("the holder of token {older} still holds it after the grant of {}", state.newest));
             }
         }

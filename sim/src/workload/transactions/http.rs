@@ -74,7 +74,7 @@ impl<G: Cluster> Worker<G> {
         let appended = steps.iter().find(|step| matches!(step, Step::Append(..))).map(|step| self.name(step.key()));
         if let Some(list) = appended.filter(|_| self.rng.chance(0.05)) {
             then.push(json!({ "op": "add", "key": list, "by": 1 }));
-            return self.spoil(&steps, json!({ "then": then })).await;
+            return self.send_invalid(&steps, json!({ "then": then })).await;
         }
         let request = self.draw_request(json!({ "then": then }), !steps.iter().all(Step::is_read));
         let sent = self.begin("POST /txn", &steps);
@@ -84,7 +84,7 @@ impl<G: Cluster> Worker<G> {
     }
 
     /// Reads `keys` atomically.
-    pub async fn look(&mut self, keys: &[Key]) -> Option<Vec<Found>> {
+    pub async fn read_atomically(&mut self, keys: &[Key]) -> Option<Vec<Found>> {
         let (steps, request) = (reads(keys), Request::post("/txn", json!({ "then": self.gets(keys) })));
         let sent = self.begin("POST /txn", &steps);
         let outcome = self.client.send(self.node, &request).await.and_then(Evaluated::of);
@@ -95,7 +95,7 @@ impl<G: Cluster> Worker<G> {
     /// Reads some keys, and replaces some of them if none has changed. Otherwise the transaction reads them again.
     pub async fn compare_and_replace(&mut self) -> bool {
         let keys = self.draw_compared();
-        let Some(before) = self.look(&keys).await else { return false };
+        let Some(before) = self.read_atomically(&keys).await else { return false };
         let seen: Vec<_> = keys.iter().copied().zip(before.iter().map(|(content, _)| content.clone())).collect();
         let (replacement, by_value) = (self.draw_replacement(&seen), self.rng.chance(0.3));
         let condition = |(key, (content, version)): (&Key, &Found)| match content {
@@ -167,7 +167,7 @@ impl<G: Cluster> Worker<G> {
     }
 
     /// Sends a transaction whose last step is invalid, a numeric add to a list. None of its steps may take effect.
-    async fn spoil(&mut self, steps: &[Step], body: Value) -> bool {
+    async fn send_invalid(&mut self, steps: &[Step], body: Value) -> bool {
         let sent = self.begin("POST /txn with a wrong step", steps);
         let error = match self.client.send(self.node, &Request::post("/txn", body)).await {
             Ok(Response { status: 400..500, .. }) => Error::Unmet,
@@ -191,11 +191,11 @@ impl<G: Cluster> Worker<G> {
     /// Sends a transaction, and retries it if it has a write id.
     async fn transact(&mut self, request: &Request) -> Outcome<Evaluated> {
         if request.headers.is_empty() {
-            let (env, patience) = (self.client.env.clone(), self.draw_patience(0.08));
-            return abandon_after(&env, patience, self.client.send(self.node, request)).await.and_then(Evaluated::of);
+            let (env, timeout) = (self.client.env.clone(), self.draw_timeout(0.08));
+            return abandon_after(&env, timeout, self.client.send(self.node, request)).await.and_then(Evaluated::of);
         }
-        let patience = self.draw_patience(0.4);
-        self.client.send_copies(self.node, request, patience, Evaluated::of_copy).await
+        let timeout = self.draw_timeout(0.4);
+        self.client.send_copies(self.node, request, timeout, Evaluated::of_copy).await
     }
 
     /// Sometimes sends one more duplicate of a transaction with a write id. It must change nothing, and must not get

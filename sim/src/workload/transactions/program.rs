@@ -18,7 +18,7 @@ use crate::{
 const RETRIES: Duration = Duration::from_secs(2);
 
 /// How long the closure may keep being retried. It loses conflicts against transactions that queue for their locks.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Performs `steps` on the named keys, and returns the results of the reads.
 async fn body(keys: Transaction<'_, Platform>, steps: &[(String, Step)]) -> Result<Vec<Content>, Failure> {
@@ -45,7 +45,7 @@ impl<G: Cluster> Worker<G> {
         let program = self.client.rust_client(self.node).with_retries(RETRIES);
         let sent = self.begin("the Rust client's closure", &steps);
         let running = async { Ok(program.transact(|keys| body(keys, &named)).await?) };
-        let outcome = abandon_after(&self.client.env, Some(PATIENCE), running).await;
+        let outcome = abandon_after(&self.client.env, Some(TIMEOUT), running).await;
         self.finish(sent, &outcome)
     }
 }

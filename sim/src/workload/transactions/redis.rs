@@ -95,7 +95,7 @@ async fn exchange(connection: &mut Connection, commands: &[Command]) -> Outcome<
 
 /// Sends `watch` and then `read`. Like many programs, it proceeds to `EXEC` after a rejected `WATCH`, and checks that
 /// this executes nothing.
-async fn watch_carelessly(connection: &mut Connection, [watch, read]: [Command; 2]) -> Outcome<Reply> {
+async fn watch_ignoring_errors(connection: &mut Connection, [watch, read]: [Command; 2]) -> Outcome<Reply> {
     match exchange(connection, &[watch]).await {
         Ok(_) => exchange(connection, &[read]).await,
         Err(Error::Refused(why)) => match exchange(connection, &between_multi_and_exec([read])).await {
@@ -135,7 +135,7 @@ impl<G: Cluster> Worker<G> {
         let reply = if self.rng.chance(0.5) {
             exchange(&mut connection, &commands).await
         } else {
-            watch_carelessly(&mut connection, commands).await
+            watch_ignoring_errors(&mut connection, commands).await
         };
         let outcome = reply.and_then(|reply| values(reply, keys.len()));
         self.finish(sent, &outcome);
@@ -275,9 +275,9 @@ impl<G: Cluster> Worker<G> {
         commands: &[Command],
         read: impl FnOnce(Reply) -> Outcome<Vec<Content>>,
     ) -> bool {
-        let patience = self.draw_patience(0.07);
+        let timeout = self.draw_timeout(0.07);
         let outcome =
-            abandon_after(&self.client.env, patience, exchange(&mut connection, commands)).await.and_then(read);
+            abandon_after(&self.client.env, timeout, exchange(&mut connection, commands)).await.and_then(read);
         // Reuse the connection only after these outcomes, when it has no reply outstanding and watches no key.
         if matches!(outcome, Ok(_) | Err(Error::Unmet)) {
             self.client.keep_redis(self.node, connection);

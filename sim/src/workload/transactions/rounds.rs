@@ -63,7 +63,7 @@ pub(super) async fn read_all<G: Cluster>(client: &Client<G>, until: Duration) ->
     let mut worker = Worker::new(client.twin(0), 0, Rng::new(cluster.knobs().seed));
     for node in cluster.nodes_up() {
         worker.node = node;
-        while worker.look(&Key::all()).await.is_none() {
+        while worker.read_atomically(&Key::all()).await.is_none() {
             if cluster.now() >= until {
                 return Err(format!("node{node} does not read the keys of the transactions"));
             }

@@ -19,7 +19,7 @@ use crate::{
 
 /// The errors with which even a fault-free cluster may reject a snapshot: a store limits its pauses and its open views,
 /// and gives an administrator priority.
-const OTHER_CUTS: [&str; 3] = ["keeps its next pause", "has just paused for another cut", "cuts already"];
+const SNAPSHOT_LIMIT_ERRORS: [&str; 3] = ["keeps its next pause", "has just paused for another cut", "cuts already"];
 
 /// Each key that a scan has covered, with its value.
 type Found = Vec<(Key, Content)>;
@@ -60,7 +60,7 @@ impl<G: Cluster> Worker<G> {
             let is_moving = why.contains("a shard has no leader")
                 && model.is_calm_since(sent)
                 && !model.timing(self.client.clocks.clone()).is_steady_since(sent);
-            if is_moving || OTHER_CUTS.iter().any(|words| why.contains(words)) {
+            if is_moving || SNAPSHOT_LIMIT_ERRORS.iter().any(|words| why.contains(words)) {
                 outcome = Err(Error::Unmet);
             }
         }

@@ -47,7 +47,7 @@ pub async fn compare(world: World, plan: Plan) {
         if let Ok(Some(seconds)) = reply.and_then(Reply::into_value) {
             let call = Call { node, sent, seconds: seconds.parse().expect("the script returns a number") };
             if let Some(last) = last.filter(|last| world.model().is_calm_since(last.sent)) {
-                judge(&world, &last, &call);
+                check_advance(&world, &last, &call);
             }
             last = Some(call);
         }
@@ -55,7 +55,7 @@ pub async fn compare(world: World, plan: Plan) {
     }
 }
 
-fn judge(world: &World, earlier: &Call, later: &Call) {
+fn check_advance(world: &World, earlier: &Call, later: &Call) {
     world.record().count("times of scripts compared", 1);
     let passed = (world.now() - earlier.sent).as_secs_f64();
     let advance = later.seconds - earlier.seconds;

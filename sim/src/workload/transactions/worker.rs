@@ -46,7 +46,7 @@ impl<G: Cluster> Worker<G> {
     }
 
     /// With probability `chance`, draws a timeout after which the client disconnects, typically in mid-transaction.
-    pub fn draw_patience(&mut self, chance: f64) -> Option<Duration> {
+    pub fn draw_timeout(&mut self, chance: f64) -> Option<Duration> {
         let knobs = self.client.cluster.knobs();
         let step = knobs.latency_max() + knobs.disk_latency.1;
         self.rng.chance(chance).then(|| self.rng.duration(Duration::ZERO, step * 6))

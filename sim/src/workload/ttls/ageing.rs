@@ -32,35 +32,35 @@ pub async fn age<G: Cluster>(client: Client<G>) -> Result<(), String> {
     let ids = ROW_IDS_MAX + 10;
     let mut client = Timeline { began: client.now(), client, requests: 0 };
     let lease = format!("/kv/{LEASE}");
-    client.demand(200, Request::new("PUT", format!("{lease}?ttl=240s"), "lease")).await?;
-    client.demand(200, write("PUT", KEPT, ids + 1, "kept")).await?;
-    let first = client.demand(200, write("PUT", ONCE, 0, "first")).await?.version();
+    client.expect_status(200, Request::new("PUT", format!("{lease}?ttl=240s"), "lease")).await?;
+    client.expect_status(200, write("PUT", KEPT, ids + 1, "kept")).await?;
+    let first = client.expect_status(200, write("PUT", ONCE, 0, "first")).await?.version();
     for id in 1..ids - 2 {
-        client.demand(200, write("DELETE", ONCE, id, "")).await?;
+        client.expect_status(200, write("DELETE", ONCE, id, "")).await?;
     }
-    client.demand(200, write("PUT", ONCE, ids - 2, "late")).await?;
-    client.demand(200, write("DELETE", ONCE, ids - 1, "")).await?;
+    client.expect_status(200, write("PUT", ONCE, ids - 2, "late")).await?;
+    client.expect_status(200, write("DELETE", ONCE, ids - 1, "")).await?;
 
     client.wait_until(170).await;
-    client.demand(200, Request::post("/split", serde_json::json!({ "key": BETWEEN }))).await?;
+    client.expect_status(200, Request::post("/split", serde_json::json!({ "key": BETWEEN }))).await?;
     client.wait_until(238).await;
-    client.demand(200, Request::get(&lease)).await?;
+    client.expect_status(200, Request::get(&lease)).await?;
     client.wait_until(240 + 2).await;
-    client.demand(404, Request::get(&lease)).await?;
+    client.expect_status(404, Request::get(&lease)).await?;
 
     client.wait_until(595).await;
-    let copy = client.demand(200, write("PUT", ONCE, 0, "first")).await?.version();
+    let copy = client.expect_status(200, write("PUT", ONCE, 0, "first")).await?.version();
     if copy != first {
         return Err(format!("a write got the ETag {first:?}, and its copy after ten minutes {copy:?}"));
     }
-    client.demand(200, write("PUT", ONCE, ids - 2, "late")).await?;
-    client.demand(404, Request::get(ONCE)).await?;
+    client.expect_status(200, write("PUT", ONCE, ids - 2, "late")).await?;
+    client.expect_status(404, Request::get(ONCE)).await?;
     client.wait_until(720).await;
-    let kept = client.demand(200, Request::get(KEPT)).await?;
+    let kept = client.expect_status(200, Request::get(KEPT)).await?;
     if kept.body != "kept" {
         return Err(format!("{KEPT} has the value {} after it has forgotten its write id", show::bytes(&kept.body)));
     }
-    client.demand(200, write("PUT", ONCE, ids, "after ten minutes")).await.map(drop)
+    client.expect_status(200, write("PUT", ONCE, ids, "after ten minutes")).await.map(drop)
 }
 
 fn write(method: &str, path: &str, id: usize, body: &'static str) -> Request {
@@ -80,7 +80,7 @@ impl<G: Cluster> Timeline<G> {
     }
 
     /// Sends a request to the next node in turn. Returns the response if it has `status`, and fails otherwise.
-    async fn demand(&mut self, status: u16, request: Request) -> Result<Response, String> {
+    async fn expect_status(&mut self, status: u16, request: Request) -> Result<Response, String> {
         self.requests += 1;
         let nodes = self.client.cluster.nodes_up();
         let node = nodes[self.requests % nodes.len()];

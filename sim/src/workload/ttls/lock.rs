@@ -46,25 +46,25 @@ pub async fn watch_locks<G: Cluster>(client: Client<G>) -> Result<(), String> {
         // The previous lock has expired, so this one must be granted.
         locker.take(node, ttl).await?;
         locker.wait_for_end().await;
-        locker.demand_gone(node, READS[0]).await?;
+        locker.check_expired(node, READS[0]).await?;
         locker.take(node, ttl).await?;
         locker.wait_for_end().await;
         if let Some(path) = READS.get(1 + turn % READS.len()) {
-            locker.demand_gone(node, path).await?;
+            locker.check_expired(node, path).await?;
         }
     }
     let ttl = Duration::from_millis(locker.rng.between(1, 200));
     locker.take(nodes[0], ttl).await?;
     locker.wait_for_end().await;
-    locker.demand_gone_in_cut(nodes[0]).await?;
+    locker.check_expired_in_snapshot(nodes[0]).await?;
     for change in [Change::Transfer, Change::Split, Change::Merge] {
         locker.put_unread(nodes[0]).await?;
         locker.take(nodes[0], LONG).await?;
         locker.client.cluster.sleep(AGE).await;
         let is_changed = locker.change_shard(nodes[0], change).await;
         locker.wait_for_end().await;
-        locker.demand_gone(nodes[0], PATH).await?;
-        locker.demand_unread_removed(change).await?;
+        locker.check_expired(nodes[0], PATH).await?;
+        locker.check_unread_removed(change).await?;
         let counter = format!("TTLs that ended on time after a {change}");
         locker.client.cluster.record().count(&counter, is_changed.into());
     }
@@ -116,22 +116,22 @@ impl<G: Cluster> Locker<G> {
         }
     }
 
-    async fn demand_gone(&mut self, node: usize, path: &str) -> Result<(), String> {
-        self.demand_gone_since(self.client.now(), node, path).await
+    async fn check_expired(&mut self, node: usize, path: &str) -> Result<(), String> {
+        self.check_expired_since(self.client.now(), node, path).await
     }
 
-    async fn demand_gone_in_cut(&mut self, node: usize) -> Result<(), String> {
+    async fn check_expired_in_snapshot(&mut self, node: usize) -> Result<(), String> {
         let sent = self.client.now();
         let response = self.send(node, Request::new("POST", "/cuts", "")).await?;
         let body = response.json();
         // Older builds have no consistent snapshots. The transaction clients check other rejections.
         let Some(cut) = body["cut"].as_str() else { return Ok(()) };
-        self.demand_gone_since(sent, node, &format!("/scan?start=lock&end=lock0&cut={cut}")).await?;
+        self.check_expired_since(sent, node, &format!("/scan?start=lock&end=lock0&cut={cut}")).await?;
         self.send(node, Request::new("DELETE", format!("/cuts?cut={cut}"), "")).await.map(drop)
     }
 
     /// Reads `path`, which shows a state from after `sent`. Fails if it finds a lock that had expired by then.
-    async fn demand_gone_since(&mut self, sent: Duration, node: usize, path: &str) -> Result<(), String> {
+    async fn check_expired_since(&mut self, sent: Duration, node: usize, path: &str) -> Result<(), String> {
         let response = self.send(node, Request::get(path)).await?;
         if response.text().contains(OWNER) && self.is_over(sent) {
             let (ttl, age) = (show::time(self.ttl), show::time(sent - self.granted));
@@ -149,7 +149,7 @@ impl<G: Cluster> Locker<G> {
     }
 
     /// Waits until the unread key is removed. It was written before the lock, so it has expired too.
-    async fn demand_unread_removed(&self, change: Change) -> Result<(), String> {
+    async fn check_unread_removed(&self, change: Change) -> Result<(), String> {
         let (cluster, range) = (&self.client.cluster, KeyRange::of_key(UNREAD.as_bytes()));
         while !cluster.record().observer.model().rows.is_empty(&range) {
             if self.is_over(cluster.now().saturating_sub(REMOVED_WITHIN)) {

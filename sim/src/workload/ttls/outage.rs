@@ -77,11 +77,11 @@ pub async fn check(world: &World, plan: &Plan, outage: Outage) {
     }
     // Allow for the plan's clock faults. A shard never makes up for having once lagged behind, or run ahead of, a
     // majority of wall clocks.
-    let forgiven = fast_clocks(plan).gain(Duration::ZERO, Duration::MAX);
+    let clock_gain = fast_clocks(plan).gain(Duration::ZERO, Duration::MAX);
     let rng = seeded_rng(knobs.seed, "outage");
     let work = move |client: Client<World>| async move {
         let mut trial = Trial { world: client.cluster.clone(), client, rng };
-        trial.run(outage, forgiven).await.map_err(|why| format!("after the outage {outage:?}: {why}"))
+        trial.run(outage, clock_gain).await.map_err(|why| format!("after the outage {outage:?}: {why}"))
     };
     if audit(world, Invariant::Keys, work).await {
         world.record().count("outages with checked TTLs and retries", 1);
@@ -102,7 +102,7 @@ struct Timed {
 }
 
 impl Trial {
-    async fn run(&mut self, outage: Outage, forgiven: Duration) -> Result<(), String> {
+    async fn run(&mut self, outage: Outage, clock_gain: Duration) -> Result<(), String> {
         let world = self.world.clone();
         WallClockStep::correct_all(&world).await;
         if outage == Outage::MergeInElection {
@@ -117,7 +117,7 @@ impl Trial {
             Outage::None => unreachable!("the caller has returned"),
             Outage::StopAll | Outage::StopMajority => {
                 self.stop(outage).await;
-                STOP_DELAY_MAX + forgiven
+                STOP_DELAY_MAX + clock_gain
             }
             Outage::FreezeAll => {
                 let length = pick(&mut self.rng, &[SHORT_OUTAGE, LONG_OUTAGE]);
@@ -132,7 +132,7 @@ impl Trial {
 
         for _ in 0..world.knobs().nodes {
             let short = self.send("GET", SHORT, None).await?;
-            if short.response.status == 200 && forgiven.is_zero() {
+            if short.response.status == 200 && clock_gain.is_zero() {
                 return Err(format!("{SHORT} is read {} after its write", show::time(short.sent - long.sent)));
             }
             let read = self.send("GET", LONG, None).await?;

@@ -8,7 +8,7 @@ use matrixkv::{
     env::within,
 };
 
-use super::watcher::{GLANCE, Watch, Watcher};
+use super::watcher::{POLL_INTERVAL, Watch, Watcher};
 use crate::cluster::Cluster;
 
 impl Watcher {
@@ -24,8 +24,8 @@ impl Watcher {
         (watch.watched.asked, watch.watched.began) = (asked, world.now());
         world.record().count("watches of the Rust client", 1);
         while world.now() < until && self.signals.due.get().is_none() {
-            match within(&self.env, GLANCE, events.event()).await {
-                Some(Ok(event)) => self.hear(watch, of_api(event))?,
+            match within(&self.env, POLL_INTERVAL, events.event()).await {
+                Some(Ok(event)) => self.record_event(watch, of_api(event))?,
                 Some(Err(_)) => break,
                 None => {}
             }

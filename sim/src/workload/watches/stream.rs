@@ -21,7 +21,7 @@ pub(super) struct Stream {
     parser: Parser,
 }
 
-fn unanswered(error: impl ToString) -> Error {
+fn connection_error(error: impl ToString) -> Error {
     Error::Refused(error.to_string())
 }
 
@@ -30,17 +30,17 @@ impl Stream {
     /// permitted, so the statuses 400 and 403 are invalid responses.
     pub async fn open(env: &Platform, address: &str, call: Call) -> Outcome<Stream> {
         let (token, host) = address.rsplit_once('@').map_or((None, address), |(token, host)| (Some(token), host));
-        let socket = env.connect(host).await.map_err(unanswered)?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(unanswered)?;
+        let socket = env.connect(host).await.map_err(connection_error)?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(connection_error)?;
         // Ignore the connection's result, because reading the body shows how it ended.
         env.spawn("watcher", async move { drop(connection.await) });
         let headers = token.map(|token| ("authorization", format!("Bearer {token}"))).into_iter().chain(call.header);
         let request = Request::builder().method(call.method).uri(call.path).header("host", host);
         let request = headers.fold(request, |request, (name, value)| request.header(name, value));
         let request = request.body(Full::new(Bytes::from(call.body))).expect("the simulator writes valid requests");
-        let (head, body) = sender.send_request(request).await.map_err(unanswered)?.into_parts();
+        let (head, body) = sender.send_request(request).await.map_err(connection_error)?.into_parts();
         if head.status != 200 {
-            let body = body.collect().await.map_err(unanswered)?.to_bytes();
+            let body = body.collect().await.map_err(connection_error)?.to_bytes();
             let why = format!("{} {}", head.status, String::from_utf8_lossy(&body).trim_end());
             return Err(if matches!(head.status.as_u16(), 400 | 403) {
                 Error::Invalid(why)

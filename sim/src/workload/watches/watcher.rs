@@ -43,7 +43,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(6);
 const CATCHING_UP_MAX: Duration = World::SETTLES_WITHIN;
 
 /// The interval at which a watcher checks whether it should catch up, or has done so.
-pub(super) const GLANCE: Duration = Duration::from_millis(400);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The maximum duration of any watch but the last.
 const WATCH_MAX: Duration = Duration::from_secs(25);
@@ -172,12 +172,12 @@ impl Watcher {
         // Sometimes leave after a number of messages. Reading takes no simulated time, so a deadline alone never falls
         // between two messages that arrived together.
         let mut messages_left = if self.rng.chance(0.3) { self.rng.between(1, 12) } else { u64::MAX };
-        let mut leaves_at = leaves_at.max(world.now() + if has_stalled { GLANCE } else { Duration::ZERO });
+        let mut leaves_at = leaves_at.max(world.now() + if has_stalled { POLL_INTERVAL } else { Duration::ZERO });
         while self.must_stay() || messages_left > 0 && world.now() < leaves_at {
             if self.signals.due.get().is_some() {
-                leaves_at = leaves_at.min(heard_at + GLANCE);
+                leaves_at = leaves_at.min(heard_at + POLL_INTERVAL);
             }
-            let Some(next) = within(&self.env, GLANCE, stream.next()).await else {
+            let Some(next) = within(&self.env, POLL_INTERVAL, stream.next()).await else {
                 if world.now() > heard_at + SILENCE_MAX {
                     return Ok(Some(format!("a silence of {}", show::time(SILENCE_MAX))));
                 }
@@ -187,7 +187,7 @@ impl Watcher {
             let Some(message) = next? else { return Ok((!has_stalled).then(|| "a broken connection".into())) };
             (heard_at, messages_left) = (world.now(), messages_left.saturating_sub(1));
             watch.advance(&message)?;
-            self.hear(watch, message.event.clone())?;
+            self.record_event(watch, message.event.clone())?;
             self.compare_with_model(watch, &message.event);
             let may_be_slow = has_stalled || self.may_overflow(watch);
             match message.event {
@@ -220,7 +220,7 @@ impl Watcher {
         self.signals.stays.load(Ordering::Relaxed) && self.signals.due.get().is_none()
     }
 
-    pub fn hear(&self, watch: &mut Watch, event: Event) -> Result<(), String> {
+    pub fn record_event(&self, watch: &mut Watch, event: Event) -> Result<(), String> {
         let record = self.world.record();
         let kind = if let Event::Error { code, .. } = event { code.into() } else { event.name() };
         record.count(&format!("events of watches: {kind}"), 1);
