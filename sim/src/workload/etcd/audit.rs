@@ -81,14 +81,21 @@ async fn pass_lock(first: &mut Caller, second: &mut Caller) -> Result<(), String
     waited.map(drop).ok_or_else(|| "a waiter does not get a free lock of etcd's API".into())
 }
 
-/// Checks that the sequencer follows the leader of its shard, and that this move renews no lease.
+/// Checks that the sequencer follows the leader of its shard, and that this move neither renews nor ends a lease.
 pub async fn demand_move(world: World, history: Shared) {
     let mut caller = Caller::new(&world, &history, "mover".into()).with_long_timeout();
+    // After a failed call, start over with a new lease: a failover is allowed to renew the old one.
+    eventually(&world, async move || check_move(&mut caller).await).await;
+}
+
+async fn check_move(caller: &mut Caller) -> Result<(), String> {
+    let world = caller.world.clone();
+    let failed = |status| format!("etcd's API does not serve a lease: {status}");
     let grant = LeaseGrantRequest { id: 0, ttl: LONG_TTL };
-    let Ok(LeaseResponse { id, .. }) = caller.call("Lease/LeaseGrant", &grant).await else { return };
+    let LeaseResponse { id, .. } = caller.call("Lease/LeaseGrant", &grant).await.map_err(failed)?;
     world.sleep_until(world.now() + BEFORE_MOVE).await;
     faults::move_leader(&world, &mut caller.rng).await;
-    let mut client = Caller::new(&world, &history, "asker".into()).with_long_timeout();
+    let mut client = Caller::new(&world, &caller.history, "asker".into()).with_long_timeout();
     let has_followed = async move || {
         let status: StatusResponse =
             client.call("Maintenance/Status", &Empty {}).await.map_err(|why| why.to_string())?;
@@ -98,14 +105,13 @@ pub async fn demand_move(world: World, history: Shared) {
     };
     eventually(&world, has_followed).await;
     let request = LeaseTimeToLiveRequest { id, keys: false };
-    if let Ok(LeaseTimeToLiveResponse { ttl, .. }) = caller.call("Lease/LeaseTimeToLive", &request).await {
-        world.record().count("etcd leases that have outlasted a move", 1);
-        if ttl > LONG_TTL - BEFORE_MOVE.as_secs() as i64 {
-            let why =
-                format!("etcd: a planned move of the sequencer renews a lease of {LONG_TTL} s, which has {ttl} s left");
-            world.record().violation(Invariant::Keys, world.now(), why);
-        }
+    let LeaseTimeToLiveResponse { ttl, .. } = caller.call("Lease/LeaseTimeToLive", &request).await.map_err(failed)?;
+    world.record().count("etcd leases that have outlasted a move", 1);
+    if ttl < 0 || ttl > LONG_TTL - BEFORE_MOVE.as_secs() as i64 {
+        let why = format!("etcd: a planned move of the sequencer renews or ends a lease: {ttl} of {LONG_TTL} s left");
+        world.record().violation(Invariant::Keys, world.now(), why);
     }
     // If the revocation fails, the lease expires on its own.
     let _ = caller.call::<HeaderResponse>("Lease/LeaseRevoke", &LeaseId { id }).await;
+    Ok(())
 }
