@@ -136,6 +136,31 @@ impl Content {
     }
 }
 
+/// Returns the rows that a restore must copy from the etcd keyspaces in `all`: their keys, their leases, and the log
+/// that is not yet applied to the keys. The reserved prefix is stripped, so that an error shows the rest of a key.
+pub fn keyspace_rows(all: &Rows) -> Rows {
+    let mut live = Rows::new();
+    for (key, row) in all {
+        let Some(layout) = rows::RowKeyBuilder::keyspace_of(key).map(rows::RowKeyBuilder::for_keyspace) else {
+            continue;
+        };
+        let head = all.get(&layout.head_row_key()[..]).map(|(value, _)| value.clone().into());
+        // A restore skips a keyspace in which no key was ever written.
+        let Ok(Head { applied, revision: 2.., .. }) = Head::decode_row(head.as_ref()) else { continue };
+        let ranges = [
+            layout.lease_attachment_key(0, &[])..layout.log_row_key(0),
+            // Stop before the empty log row with which a restore raises the revision.
+            layout.log_row_key(applied + 1)..layout.log_row_key(rows::RESTORE_REVISION_BUMP),
+            layout.lease_key(0)..layout.applier_id_key(),
+            layout.commit_part_row_key(applied, 0, 0)..layout.legacy_fencing_token_key(),
+        ];
+        if ranges.iter().any(|range| range.start[..] <= key[..] && key[..] < range.end[..]) {
+            live.insert(key[rows::RESERVED_RANGE_START.len()..].to_vec(), row.clone());
+        }
+    }
+    live
+}
+
 /// Checks that `found` and `wanted` agree on each key that `is_compared`. For a wanted row with a TTL, `ttl_fits` gets
 /// that TTL and the one that was found, which is `None` if the key is missing.
 pub fn compare(

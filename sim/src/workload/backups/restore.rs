@@ -2,9 +2,10 @@
 
 use std::{path::Path, pin::pin, time::Duration};
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::future::{Either, select};
 use matrixkv::{
-    client::{Client as Program, token_hash_hex},
+    client::{Client as Program, api::export::ETCD_ROWS_HEADER, parse_page, token_hash_hex},
     env::Platform,
     etcd_layer::rows::RESERVED_RANGE_START,
     wire::Versioned,
@@ -15,7 +16,7 @@ use matrixkv_backup::{
 use serde_json::{Value, json};
 
 use super::{
-    content::{Content, name},
+    content::{Content, Rows, compare, keyspace_rows, name},
     copy::{BACKUP_DIRS, BACKUP_PACE, BACKUP_PREFIX, BackedUp, Source},
     points::open_point,
     ttls::SKEW_MAX,
@@ -25,6 +26,7 @@ use crate::{
     check::Invariant,
     cluster::{
         Cluster,
+        call::encoded,
         login::{self, with_token},
     },
     knobs::{KeyShape, Knobs, pick, seeded_rng},
@@ -56,8 +58,8 @@ const KEEPER: &str = "keeper";
 const GENERATION_BIT: u32 = 44;
 
 /// Restores the backup, and reports how the new cluster differs from it.
-pub(super) async fn demand_equal_restore(first: &World, mut backed_up: BackedUp) {
-    let content = &mut backed_up.content;
+pub(super) async fn demand_equal_restore(first: &World, backed_up: BackedUp) {
+    let content = &backed_up.content;
     let mut rng = seeded_rng(first.knobs().seed, "restore");
     // With users, use at least two nodes, because the second learns of the users later than the first.
     let nodes = if rng.chance(0.3) { 3 } else { 1 + usize::from(!content.users().is_empty()) };
@@ -72,8 +74,6 @@ pub(super) async fn demand_equal_restore(first: &World, mut backed_up: BackedUp)
         ..second::knobs(first.knobs(), nodes)
     };
     let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
-    // The restored cluster is read over HTTP, which hides the etcd keyspaces.
-    content.rows.retain(|key, _| !key.starts_with(RESERVED_RANGE_START));
     let losses = first.model().shards.iter().map(|shard| shard.epoch.quorum_loss_count()).max().unwrap_or(0);
     // The first cluster could still be recovered, and would then hand out the versions of one more generation.
     let unused_from = (losses + 2) << GENERATION_BIT;
@@ -116,6 +116,8 @@ pub(super) async fn demand_equal_restore(first: &World, mut backed_up: BackedUp)
 /// Restores the backup into the new cluster, and checks the result. Must run on the first client's machine.
 async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: u64) -> Result<(), String> {
     let BackedUp { disk, content: mut saved, source } = backed_up;
+    // Ordinary requests do not see the etcd keyspaces, so those are compared separately.
+    let keyspaces = keyspace_rows(&saved.rows.split_off(RESERVED_RANGE_START));
     let (env, nodes) = (&world.env_with(FIRST_CLIENT, disk), world.knobs().nodes);
     let (first, last) = (world.http_address(0), world.http_address(nodes - 1));
     let deadline = env.now() + TIMEOUT;
@@ -174,6 +176,10 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
         return Err("the restore has removed a user of the new cluster".into());
     }
     saved.check_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
+    // Only a backup from a consistent snapshot includes the keyspaces.
+    if backup.is_of_one_moment() && !keyspaces.is_empty() {
+        demand_keyspaces(env, &reader, &keyspaces).await.map_err(|why| format!("a restored etcd keyspace {why}"))?;
+    }
     demand_new_versions(env, &reader, saved, unused_from).await?;
     undo::demand_undo(env, &reader, &backup, saved, began).await?;
     let reader = restore_in_use(env, &reader, &backup, saved).await?;
@@ -184,6 +190,23 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
         }
     }
     request(env, &reader, "POST", "/users", &login::put_user()).await.map(drop)
+}
+
+/// Checks that the cluster's [`keyspace_rows`] equal `wanted`. No node of this cluster serves etcd's API, so no lease
+/// expires and no log is applied.
+async fn demand_keyspaces(env: &Platform, node: &str, wanted: &Rows) -> Result<(), String> {
+    let program = Program::with_env(env.clone(), [node]);
+    let mut found = Rows::new();
+    let mut next = Some(RESERVED_RANGE_START.to_vec());
+    while let Some(start) = next {
+        let path = format!("/scan?consistent=false&start-base64={}", encoded(&BASE64_STANDARD.encode(start)));
+        let answer = program.request("GET", &path, Some(ETCD_ROWS_HEADER), &[]).await;
+        let page = answer.as_ref().ok().filter(|it| it.status == 200).and_then(|it| parse_page(&it.body));
+        let page = page.ok_or_else(|| format!("cannot be read: {answer:?}"))?;
+        found.extend(page.rows.iter().map(|(key, value)| (key.to_vec(), (value.to_vec(), None))));
+        next = page.next.map(Vec::from);
+    }
+    compare(&keyspace_rows(&found), wanted, |_| true, |_, _| false)
 }
 
 /// Checks that no restored key has a version that the first cluster has handed out, or still could.
