@@ -134,6 +134,11 @@ impl Marks {
         Some(())
     }
 
+    /// Returns the keys of the acknowledged marks.
+    pub fn acknowledged(&self) -> Vec<String> {
+        self.written.borrow().iter().filter(|mark| mark.acknowledged.is_some()).map(|mark| mark.key.clone()).collect()
+    }
+
     /// Allows the writes that match `may_be_lost` to be lost from now on.
     pub fn excuse(&self, world: &World, may_be_lost: impl Fn(&Mark) -> bool) {
         let mut written = self.written.borrow_mut();

@@ -4,7 +4,7 @@
 //! Fencing guarantees this only if each healthy node has heard from the original since the copy was made, and has
 //! persisted that. So each case waits until that holds.
 
-use matrixkv::types::Rng;
+use matrixkv::{client::key_path, types::Rng};
 
 use super::{
     drill::FIRST_COPY,
@@ -12,7 +12,7 @@ use super::{
     marks::Marks,
 };
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, call::Call},
     env::{Image, KillKind},
     knobs::{millis, pick},
     workload::second::{self, all, demand_exit, start, stop},
@@ -44,13 +44,33 @@ pub async fn recovered(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()
     let others = others(world, &[node]);
     let stores = folders::stores_of(world, &others).await?;
     let drill = copy_for_drill(world, &[node]).await?;
+    let mut kept = marks.acknowledged();
+    kept.retain(|key| must_keep(&drill, node, key.as_bytes()));
     drill.start(node);
     folders::recover(&drill, &others, stores).await?;
+    for key in kept {
+        let has_mark = async || {
+            let called = Call::get(key_path(key.as_bytes())).to(&drill, node).await;
+            if called.text() == "v" { Ok(()) } else { Err(format!("a recovered copy that had {key} answers {called}")) }
+        };
+        second::eventually(&drill, has_mark).await?;
+    }
     world.sleep(MEMORY_SAVED).await;
     stop(&drill, &[node]).await?;
     // The copy is a majority on its own, so nothing can stop it from serving. Clients therefore use only the other
     // nodes.
     replace_from_drill(world, &drill, node, &others, marks, rng).await
+}
+
+/// Returns whether a recovery from `node` alone must keep `key`, because its voter there has every write. A shard in the
+/// middle of a move or a merge is exempt, because the recovery may complete that and drop the replica.
+fn must_keep(world: &World, node: usize, key: &[u8]) -> bool {
+    let model = world.model();
+    model.shards.unabsorbed().iter().filter(|shard| shard.range.contains(key)).any(|shard| {
+        let is_steady = shard.peers.len() == world.knobs().replicas && !model.shards.is_frozen(shard.id);
+        let is_voter = shard.voters().any(|peer| model.shards.node_of(shard.id, peer.replica) == Some(node));
+        is_steady && is_voter && model.progress.has_all(node, shard.id)
+    })
 }
 
 async fn copy_for_drill(world: &World, nodes: &[usize]) -> Option<World> {
