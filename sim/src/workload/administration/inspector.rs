@@ -84,7 +84,12 @@ async fn demand_capacity(world: &World, node: usize) -> Result<(), String> {
             continue;
         };
         let called = Call::get(format!("/scan?start={}&end={}", encoded(start), encoded(end))).to(world, node).await;
-        let rows = parse_page(called.text().as_bytes()).map(|page| page.rows).unwrap_or_default();
+        // A scan rejects a bound that is longer than a client's key may be.
+        if called.status() == Some(400) {
+            continue;
+        }
+        let page = parse_page(called.text().as_bytes()).filter(|_| called.status() == Some(200));
+        let rows = page.ok_or_else(|| format!("a scan of {} gets {called}", show::shard(&shard)))?.rows;
         let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
         if rows.len() > 1 && bytes as u64 > capacity {
             return Err(format!("shard-capacity is {capacity}, and this one stays larger: {}", show::shard(&shard)));
