@@ -227,10 +227,10 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
     if interrupt::is_interrupted() {
         reached.serving.retain(|demand| demand.until <= simulated);
     }
-    let undecided = judge(knobs, &reached, record, &history, simulated);
+    judge(knobs, &reached, record, &history, simulated);
     let report = Report::new(knobs.clone(), plan.clone(), bug, record, simulated);
     let (recording, faults) = (cluster.take_recording(), record.observer.reporter().faults());
-    Report { undecided, recorded: Some(Recorded { recording, faults, history, ..Recorded::default() }), ..report }
+    Report { recorded: Some(Recorded { recording, faults, history, ..Recorded::default() }), ..report }
 }
 
 /// Reports a violation for a node that exited without being told to.

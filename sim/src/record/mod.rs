@@ -10,7 +10,7 @@ mod transcript;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
@@ -40,6 +40,8 @@ pub struct Record {
     pub observer: Observer,
     /// The requests on the keys of the workload `transactions`.
     pub ledger: Ledger,
+    /// Why the linearizability checker could not decide, for the first such history of any cluster in the run.
+    pub undecided: Arc<OnceLock<String>>,
     counters: Arc<Mutex<Counters>>,
     history: Arc<Mutex<Vec<Event>>>,
     /// Events scheduled for a future time, by time and process.
@@ -72,9 +74,9 @@ impl Record {
         Record { observer, ..self.clone() }
     }
 
-    /// Returns a record for a cluster that has its own clients. It shares only counters and violations with the run.
+    /// Returns a record for a cluster that has its own clients. It shares only counters and verdicts with the run.
     pub fn of_other_clients(&self, observer: Observer) -> Self {
-        Record { observer, counters: self.counters.clone(), ..Record::default() }
+        Record { observer, undecided: self.undecided.clone(), counters: self.counters.clone(), ..Record::default() }
     }
 
     /// Prints `line` if this record was created with `aloud`.

@@ -183,8 +183,8 @@ fn run_here(options: Options, course: Driver, trace: Trace, watchdog: &Watchdog)
     record.count_probes(probe::take_hit_counts());
     let history = record.take_history();
     let is_cut_short = options.until == Until::FirstViolation && record.observer.reporter().is_violated();
-    let undecided = if is_cut_short { None } else { judge(&options.knobs, &options.plan, &record, &history, end) };
     if !is_cut_short {
+        judge(&options.knobs, &options.plan, &record, &history, end);
         compare_with_model(&record, &history);
     }
     if options.bug.is_some() {
@@ -199,7 +199,7 @@ fn run_here(options: Options, course: Driver, trace: Trace, watchdog: &Watchdog)
     });
     record.observer.release();
     record.observer.reporter().release();
-    Report { undecided, recorded, trace_hash: Some(trace.hash()), wall: began.elapsed(), ..report }
+    Report { recorded, trace_hash: Some(trace.hash()), wall: began.elapsed(), ..report }
 }
 
 fn simulate(options: &Options, course: Driver, record: &Record, trace: &Trace) -> Duration {
@@ -218,23 +218,21 @@ fn simulate(options: &Options, course: Driver, record: &Record, trace: &Trace) -
 }
 
 /// Runs the checks that need the complete history: linearizability, serializability, and the progress that the plan
-/// requires. Returns the reason if the linearizability checker could not decide.
-pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Event], at: Duration) -> Option<String> {
-    let undecided = match linear::check(history) {
-        linear::Judgement::Linearizable => None,
+/// requires. The verdicts go into `record`.
+pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Event], at: Duration) {
+    match linear::check(history) {
+        linear::Judgement::Linearizable => {}
         linear::Judgement::Violated(finding) => {
-            record.observer.reporter().finding(Invariant::Linearizable, at, finding);
-            None
+            record.observer.reporter().finding(Invariant::Linearizable, at, finding)
         }
-        linear::Judgement::Undecided(message) => Some(message),
-    };
+        linear::Judgement::Undecided(message) => _ = record.undecided.set(message),
+    }
     if let Some((seen, finding)) = record.ledger.judge(&fast_clocks(plan)) {
         record.observer.reporter().finding(Invariant::Transactions, seen, finding);
     }
     let keys = (0..knobs.keys).map(|key| knobs.key(key));
     let missing = serving::check(history, keys, &plan.serving).expect("a recorded history is well-formed");
     missing.into_iter().for_each(|finding| record.observer.reporter().finding(Invariant::Converged, at, finding));
-    undecided
 }
 
 /// Checks safety by comparing the operations in the history, and those that workloads have recorded, with the model of

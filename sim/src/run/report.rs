@@ -99,7 +99,7 @@ impl Report {
             is_foreign: false,
             plan_file: None,
             violations,
-            undecided: None,
+            undecided: record.undecided.get().cloned(),
             story,
             asked: record.take_asked(),
             recorded: None,

@@ -91,8 +91,7 @@ async fn inject(world: &World, plan: &Plan) {
 fn judge_clients(world: &World) {
     let (record, end) = (world.record(), world.now());
     let history = record.take_history();
-    let undecided = judge(world.knobs(), &Plan::empty(Default::default()), record, &history, end);
-    record.count("histories of second clusters without a verdict", undecided.is_some().into());
+    judge(world.knobs(), &Plan::empty(Default::default()), record, &history, end);
     compare_with_model(record, &history);
     *record.observer.requests() = Default::default();
 }
