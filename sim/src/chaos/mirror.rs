@@ -273,9 +273,7 @@ impl Programs {
         if let Some(failure) = &state.refusal {
             return Err(format!("cannot begin its watch: {failure}"));
         }
-        state.differs_from(&rows).map_or(Ok(()), Err)?;
-        self.cluster.record().count("mirror keys at the end", rows.len() as u64);
-        Ok(())
+        state.differs_from(&rows).map_or(Ok(()), Err)
     }
 
     /// Retries `step` until it succeeds, and reports a violation on timeout.

@@ -99,9 +99,7 @@ impl Breach {
             }) => self == Breach::AsksForRoutes && routes.is_empty() && stores.is_empty(),
             Frame::Hello(_) | Frame::Envelope(_) => false,
         };
-        if is_refused {
-            world.record().count("bad frames refused", 1);
-        } else {
+        if !is_refused {
             let message = format!("node{node} does not refuse a connection for {self:?}, and answers {answer:?}");
             world.record().violation(Invariant::Ranges, world.now(), message);
         }

@@ -83,9 +83,7 @@ impl Breakable for World {
 
     async fn wait_until_gone(&self, node: usize) {
         wait_until(self, self.now() + STOPPING_MAX, POLL_INTERVAL, || self.state(node) != State::Stopping).await;
-        if self.kill(node, KillKind::Process).await {
-            self.record().count("stops that had to be forced", 1);
-        }
+        self.kill(node, KillKind::Process).await;
     }
 
     async fn kill(&self, node: usize) -> bool {

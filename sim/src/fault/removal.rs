@@ -219,7 +219,6 @@ impl Procedure {
         if is_done && incarnations() == before {
             world.misleads(format!("{removal} is done, and Prophet has no majority in touch without node{node}"));
         }
-        world.record().count("removals of members that were refused", u64::from(called.status() == Some(400)));
         dead.iter().for_each(|other| world.restart(*other));
         is_done
     }
@@ -235,7 +234,6 @@ impl Procedure {
             self.wait(format!("cannot remove the member {member}")).await;
         }
         self.world.intend(|intents| intents.members.remove(&node));
-        self.world.record().count("members removed", 1);
     }
 
     async fn take_out(&mut self, node: usize, down: Duration, is_rash: bool) {
@@ -306,7 +304,6 @@ impl Procedure {
             self.wait(format!("gets {drained} for the drain of {}, and {called} for its removal", StoreId(store)))
                 .await;
         }
-        world.record().count("stores removed", 1);
         let shards = world.model().shards.descriptors();
         if let Some(shard) = shards.iter().find(|shard| shard.voters().any(|peer| peer.store.0 == store)) {
             world.misleads(format!("{} is removed, and has a voter of {}", StoreId(store), shard.id));

@@ -4,17 +4,14 @@ use matrixkv::types::StaleMessageKind;
 
 use super::World;
 
-fn words_of(what: StaleMessageKind) -> &'static str {
-    match what {
-        StaleMessageKind::OutdatedRoute => "requests for old ranges",
-        StaleMessageKind::Duplicate => "requests that came twice",
-        StaleMessageKind::SenderTimedOut => "requests that waited too long",
-        StaleMessageKind::OutdatedOperatorStep => "void orders",
-        StaleMessageKind::FromRemovedReplica => "messages of removed replicas",
-        StaleMessageKind::ForDestroyedReplica => "messages for destroyed replicas",
-        StaleMessageKind::ReplicaNotCreatedYet => "messages for missing replicas",
-    }
-}
+/// The counters of the stale messages that tests look for.
+const STALE_MESSAGES: [(StaleMessageKind, &str); 5] = [
+    (StaleMessageKind::OutdatedRoute, "requests for old ranges"),
+    (StaleMessageKind::Duplicate, "requests that came twice"),
+    (StaleMessageKind::OutdatedOperatorStep, "void orders"),
+    (StaleMessageKind::FromRemovedReplica, "messages of removed replicas"),
+    (StaleMessageKind::ReplicaNotCreatedYet, "messages for missing replicas"),
+];
 
 impl World {
     /// Records how many stores have been declared down so far. Call it before the run itself removes a store
@@ -29,32 +26,20 @@ impl World {
         self.0.record.count("elections", tally.elections);
         self.0.record.count("leaders that gave up", tally.given_up);
         self.0.record.count("leaders that went quiet", tally.quieted);
-        self.0.record.count("entries applied", tally.applied);
         self.0.record.count("snapshots installed", tally.snapshots);
         self.0.record.count("snapshot chunks", tally.chunks);
-        self.0.record.count("replicas opened", tally.opened);
         self.0.record.count("replicas destroyed", tally.destroyed);
         self.0.record.count("replicas quarantined", tally.quarantined);
         self.0.record.count("splits applied", tally.splits);
         self.0.record.count("shards merged", self.0.record.observer.model().shards.merged() as u64);
-        self.0.record.count("range deletions applied", tally.ranges_deleted);
         self.0.record.count("replicas where one was destroyed", self.0.record.observer.successors() as u64);
-        for (what, times) in tally.stale {
-            self.0.record.count(words_of(what), times);
+        for (kind, name) in STALE_MESSAGES {
+            self.0.record.count(name, tally.stale.get(&kind).copied().unwrap_or_default());
         }
         self.0.record.count("shards recovered", self.0.record.observer.model().shards.recovered() as u64);
         self.0.record.count("shards at the end", self.0.record.observer.model().shards.count() as u64);
-        let net = self.0.net.counters();
-        self.0.record.count("messages delivered", net.delivered);
-        self.0.record.count("messages lost", net.lost);
-        self.0.record.count("messages doubled", net.duplicated);
-        self.0.record.count("messages late", net.late);
-        self.0.record.count("messages held back", net.held);
-        self.0.record.count("old messages delivered", net.old);
+        self.0.record.count("messages lost", self.0.net.counters().lost);
         let disks: Vec<_> = self.nodes().iter().map(|node| node.disk.counters()).collect();
-        self.0.record.count("syncs", disks.iter().map(|disk| disk.syncs).sum());
-        self.0.record.count("syncs beside other tasks", disks.iter().map(|disk| disk.interleavings).sum());
         self.0.record.count("errors of disks", disks.iter().map(|disk| disk.errors).sum());
-        self.0.record.count("bytes lost at power cuts", disks.iter().map(|disk| disk.bytes_lost).sum());
     }
 }

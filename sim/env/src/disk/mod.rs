@@ -72,7 +72,6 @@ pub struct DiskCounters {
     pub syncs: u64,
     pub bytes_lost: u64,
     pub errors: u64,
-    pub interleavings: u64,
     /// Pages loaded into a small page cache.
     pub pages_read: u64,
     /// Disk reads that loaded those pages.
@@ -468,7 +467,6 @@ impl SimDisk {
                 }
                 let pause = {
                     let mut machine = disk.machine();
-                    machine.counters.interleavings += 1;
                     machine.draw_latency() / PAUSE_PART + machine.take_read_time()
                 };
                 time::pause(pause).await;

@@ -92,11 +92,9 @@ impl Fabric {
         }
         let inbox = self.inboxes.get_mut(&number)?;
         if self.keeps_old_envelopes && inbox.old.keep(from, &arrival) {
-            self.counters.held += 1;
             self.note_fate(&arrival, "held back");
             return None;
         }
-        self.counters.delivered += 1;
         self.counters.shard_messages += match &arrival.body {
             Body::RaftBatch(all) => all.len() as u64,
             body => u64::from(matches!(body, Body::Raft(_))),
@@ -146,21 +144,19 @@ impl Fabric {
     pub(super) fn deliver_old(&mut self, now: u64, node: usize, chance: f64) {
         let Some((&number, inbox)) = self.inboxes.iter_mut().rfind(|(_, inbox)| inbox.node == node) else { return };
         for arrival in inbox.old.pick(chance) {
-            self.counters.old += u64::from(self.deliver_out_of_order(now, number, arrival));
+            self.deliver_out_of_order(now, number, arrival);
         }
     }
 
-    /// Delivers an envelope out of order, and returns whether the node accepted it. The envelope is dropped if it is
-    /// from another cluster or an earlier incarnation, or if the node's queue is full.
-    fn deliver_out_of_order(&mut self, now: u64, number: u64, arrival: Arrival) -> bool {
+    /// Delivers an envelope out of order. The envelope is dropped if it is from another cluster or an earlier
+    /// incarnation, or if the node's queue is full.
+    fn deliver_out_of_order(&mut self, now: u64, number: u64, arrival: Arrival) {
         let (inbox, peer, seq) = (&self.inboxes[&number], arrival.sender.identity, arrival.sender.seq);
         let cluster = inbox.identity.get().cluster;
         let is_ours = cluster.is_none() || peer.cluster.is_none() || cluster == peer.cluster;
         let is_current = inbox.incarnations.get(&peer.node) == Some(&peer.incarnation);
-        let is_taken = is_ours && is_current && inbox.events.try_send(arrival.into()).is_ok();
-        if is_taken {
+        if is_ours && is_current && inbox.events.try_send(arrival.into()).is_ok() {
             self.trace.note(now, inbox.node, "gets envelope {} out of its order", [seq]);
         }
-        is_taken
     }
 }

@@ -33,15 +33,10 @@ const NOTICE_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are self-explanatory")]
 pub struct NetCounters {
-    pub delivered: u64,
     /// Envelopes that a bad link or a cut one dropped.
     pub lost: u64,
     pub duplicated: u64,
     pub late: u64,
-    /// Envelopes that were held back.
-    pub held: u64,
-    /// Envelopes delivered long after they were sent: those held back, and replayed copies.
-    pub old: u64,
     /// Raft messages between replicas of shards.
     pub shard_messages: u64,
 }

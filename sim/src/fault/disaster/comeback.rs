@@ -61,6 +61,5 @@ impl Disaster {
         copies.abandon().await;
         world.sleep(POLL_INTERVAL).await;
         lost.into_iter().for_each(|node| world.bring_back(node));
-        world.record().count("returns of folders that were given up", 1);
     }
 }

@@ -470,7 +470,6 @@ impl Disaster {
             return None;
         }
         world.keep_away(node);
-        world.record().count("recoveries that had to wait for a survivor", 1);
         Some(node)
     }
 

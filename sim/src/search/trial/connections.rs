@@ -135,7 +135,6 @@ async fn demand_service(world: &World, prober: &Prober, from: Duration) -> Resul
     if took > BOUND {
         return Err(format!("all is served after {}, instead of {} at most", show::time(took), show::time(BOUND)));
     }
-    world.record().count("healing of connections in ms", took.as_millis() as u64);
     Ok(())
 }
 

@@ -105,7 +105,6 @@ pub(super) async fn demand_redis_closed(world: &World, node: usize) -> Result<()
     let is_closed =
         retry(world, world.now() + bound, RETRY_DELAY, || async { env.connect(&address).await.err().ok_or(()) });
     is_closed.await.map_err(|()| format!("its Redis port is open for {}", show::time(bound)))?;
-    world.record().count("Redis ports closed", 1);
     Ok(())
 }
 

@@ -158,7 +158,6 @@ impl Caller {
         let mut history = self.history.lock();
         if let Ok(response) = &outcome {
             history.observe(revision_of(&response.header));
-            self.world.record().count("etcd calls done", 1);
         }
         history.calls.push(Call { sent, newest, compacted, request, outcome: outcome.clone() });
         outcome

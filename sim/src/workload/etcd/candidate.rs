@@ -138,7 +138,6 @@ fn enqueue(caller: &Caller, name: &str, lease: i64, value: Bytes) -> (LockReques
 }
 
 fn leads(caller: &Caller, seen: Observation) {
-    caller.world.record().count("etcd leaderships", 1);
     let mut history = caller.history.lock();
     history.observe(seen.revision);
     history.observations.push(seen);

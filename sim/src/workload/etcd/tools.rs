@@ -43,7 +43,6 @@ pub async fn share(mut caller: Caller, end_at: Duration) {
     while world.knobs().has_users && world.now() < end_at / 2 {
         caller.think(millis(2000)).await;
         if Call::post("/users", user.clone()).to_any(world, caller.rng.nonzero_id()).await.status() == Some(200) {
-            world.record().count("etcd keyspaces shared", 1);
             caller.login = (SHARER, SHARER);
             let limited = Caller::new(world, &caller.history, "limited sharer".into());
             requests::send_until(caller, end_at).await;
@@ -107,5 +106,4 @@ pub async fn restore(caller: Caller, heal_at: Duration) {
     let mut history = caller.history.lock();
     history.compactions.push((revision, began));
     (history.restore, history.is_restore_open) = (Some(Restore { backed_up, ended, revision, keys }), false);
-    world.record().count("etcd keyspaces restored", 1);
 }

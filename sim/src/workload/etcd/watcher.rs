@@ -252,7 +252,6 @@ impl Watcher {
         if response.compact_revision <= self.request.start_revision {
             return self.caller.note_invalid(format!("{response:?} to {:?}", self.request));
         }
-        self.caller.world.record().count("etcd watches compacted", 1);
         let logged = self.caller.history.lock().log.contains_key(&response.compact_revision);
         if logged {
             self.request.start_revision = response.compact_revision;

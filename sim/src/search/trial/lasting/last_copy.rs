@@ -113,7 +113,6 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), F
         }
         sleep(POLL_INTERVAL).await;
     }
-    world.record().count("files that stayed aside until all values were repaired", 1);
     match verification::damaged_value(world) {
         Some((node, key)) => Err((
             Invariant::Durable,

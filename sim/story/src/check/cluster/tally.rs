@@ -11,8 +11,6 @@ pub struct Tally {
     pub elections: u64,
     /// Leadership transfers started.
     pub transfers: u64,
-    /// Entries applied, on all replicas together.
-    pub applied: u64,
     /// Snapshots installed.
     pub snapshots: u64,
     /// Snapshot chunks staged.
@@ -27,8 +25,6 @@ pub struct Tally {
     pub splits: u64,
     /// Steps of merges, on all replicas together.
     pub merge_steps: u64,
-    /// Ranges deleted, on all replicas together.
-    pub ranges_deleted: u64,
     /// Replicas destroyed.
     pub destroyed: u64,
     /// Times that Prophet proposed to mark a store as Down.
@@ -46,7 +42,6 @@ impl Tally {
             TraceEvent::TransferringLeader { .. } => self.transfers += 1,
             TraceEvent::SteppedDown { .. } => self.given_up += 1,
             TraceEvent::Quiesced { .. } => self.quieted += 1,
-            TraceEvent::EntryApplied { .. } => self.applied += 1,
             TraceEvent::SnapshotInstalled { .. } => self.snapshots += 1,
             TraceEvent::ChunkStaged { .. } => self.chunks += 1,
             TraceEvent::ReplicaOpened { .. } => self.opened += 1,
@@ -54,7 +49,6 @@ impl Tally {
             TraceEvent::ShardFrozen { .. } | TraceEvent::ShardMerging { .. } | TraceEvent::Merged { .. } => {
                 self.merge_steps += 1
             }
-            TraceEvent::RangeDeleted { .. } => self.ranges_deleted += 1,
             TraceEvent::ReplicaDestroyed { .. } => self.destroyed += 1,
             TraceEvent::StoreDownProposed { .. } => self.stores_down += 1,
             TraceEvent::Quarantined { .. } => self.quarantined += 1,
