@@ -82,12 +82,12 @@ impl Client {
         failure(response.headers()).map_or(Ok(response.into_body()), Err)
     }
 
-    /// Calls a method such as `KV/Range`, or `v3lockpb.Lock/Lock` with its package.
+    /// Calls a unary method such as `KV/Range`, or `v3lockpb.Lock/Lock` with its package.
     pub async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
-        self.ask(method, request).await?.next().await
+        self.ask(method, request).await?.only().await
     }
 
-    /// Starts a unary call without reading its response.
+    /// Starts a call with one request, without reading its response.
     pub async fn ask(&self, method: &str, request: &impl Message) -> Result<Stream, Status> {
         let body = self.send(method, frame(request).into()).await?;
         Ok(Stream { requests: mpsc::unbounded().0, body, buffer: BytesMut::new() })
@@ -104,20 +104,32 @@ impl Client {
     pub async fn put(&self, key: &str, value: &str, lease: i64) -> Result<i64, Status> {
         let put =
             PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), lease, ..Default::default() };
-        Ok(self.call::<PutResponse>("KV/Put", &put).await?.header.unwrap_or_default().revision)
+        let sent_at = self.world.state().oracle.revision();
+        let revision = self.call::<PutResponse>("KV/Put", &put).await?.header.unwrap_or_default().revision;
+        if self.keyspace.is_empty() {
+            let op = RequestOp { request_put: Some(put), ..RequestOp::default() };
+            self.world.state().oracle.check_write(op, sent_at, 1, revision);
+        }
+        Ok(revision)
     }
 
     /// Deletes all keys that begin with `keys`, and returns their number.
     pub async fn delete(&self, keys: &str) -> Result<i64, Status> {
         let RangeRequest { key, range_end, .. } = prefix(keys);
         let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
-        Ok(self.call::<DeleteRangeResponse>("KV/DeleteRange", &delete).await?.deleted)
+        let sent_at = self.world.state().oracle.revision();
+        let DeleteRangeResponse { header, deleted, .. } = self.call("KV/DeleteRange", &delete).await?;
+        if self.keyspace.is_empty() {
+            let op = RequestOp { request_delete_range: Some(delete), ..RequestOp::default() };
+            self.world.state().oracle.check_write(op, sent_at, deleted, header.unwrap_or_default().revision);
+        }
+        Ok(deleted)
     }
 
     /// Reads a range.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let sent_at = self.world.state().oracle.revision();
-        let response = self.ask("KV/Range", &request).await?.only().await?;
+        let response = self.call("KV/Range", &request).await?;
         if self.keyspace.is_empty() {
             self.world.state().oracle.check_range(&request, &response, sent_at);
         }
@@ -146,7 +158,8 @@ impl Client {
     /// Renews a lease. Returns its TTL, or zero if it no longer exists.
     pub async fn keep_alive(&self, id: i64) -> Result<i64, Status> {
         let sent = self.world.now();
-        let renewed: LeaseResponse = self.call("Lease/LeaseKeepAlive", &LeaseId { id }).await?;
+        // This method is a stream, whose responses count regardless of how it ends.
+        let renewed: LeaseResponse = self.ask("Lease/LeaseKeepAlive", &LeaseId { id }).await?.next().await?;
         self.promise(id, sent, renewed.ttl);
         Ok(renewed.ttl)
     }

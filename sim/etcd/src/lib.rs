@@ -1,6 +1,6 @@
 //! Tests the etcd layer without real nodes. A [`Cluster`] runs three layers on one shared map of [`Rows`]. Each access
 //! to that map has a [`Fate`]: it may be refused, delayed or executed after its timeout, or its response may be lost.
-//! An oracle sees every commit, and checks the rows, reads and leases of the default keyspace.
+//! An oracle sees every commit, and checks the rows, reads, writes and leases of the default keyspace.
 //!
 //! Each test targets one rule, while [`search()`] generates random faults from a seed.
 

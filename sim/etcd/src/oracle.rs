@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use matrixkv_etcd::{
     Message,
-    proto::{KeyValue, RangeRequest, RangeResponse},
+    proto::{KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest},
     rows::{self, Head, LogRow, encode_key_row_value},
 };
 
@@ -42,6 +42,10 @@ impl Oracle {
 
     fn key_at(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
         self.keys.get(key)?.iter().rev().find(|(since, _)| *since <= revision)?.1.as_ref()
+    }
+
+    fn keys_at(&self, revision: i64) -> model::Keys {
+        self.keys.keys().filter_map(|key| Some((key.clone(), self.key_at(key, revision)?.clone()))).collect()
     }
 
     /// Records and checks a transaction that `changed` these rows at `now`.
@@ -100,10 +104,24 @@ impl Oracle {
     pub fn check_range(&mut self, request: &RangeRequest, response: &RangeResponse, sent_at: i64) {
         let header = response.header.as_ref().map_or(0, |header| header.revision);
         let revision = if request.revision > 0 { request.revision } else { header };
-        let keys = self.keys.keys().filter_map(|key| Some((key.clone(), self.key_at(key, revision)?.clone())));
-        let expected = RangeResponse { header: response.header.clone(), ..model::range(&keys.collect(), request) };
+        let expected =
+            RangeResponse { header: response.header.clone(), ..model::range(&self.keys_at(revision), request) };
         if header < sent_at || *response != expected {
             self.fail(format!("{request:?} after revision {sent_at} gets {response:?}, and not {expected:?}"));
+        }
+    }
+
+    /// Checks the response to a write that was sent at revision `sent_at`, and claims `changes` keys at `revision`.
+    pub fn check_write(&mut self, op: RequestOp, sent_at: i64, changes: i64, revision: i64) {
+        let request = TxnRequest { success: vec![op], ..TxnRequest::default() };
+        // A deletion that finds no key creates no revision.
+        let before = revision - i64::from(changes > 0);
+        let mut keys = self.keys_at(before);
+        let (_, events) = model::execute(&keys, &request, revision);
+        events.iter().for_each(|event| model::apply(&mut keys, event));
+        let is_committed = revision <= self.revision() && keys == self.keys_at(revision);
+        if before < sent_at || events.len() as i64 != changes || !is_committed {
+            self.fail(format!("{request:?} after revision {sent_at} wrongly claims {changes} keys at {revision}"));
         }
     }
 
