@@ -1,6 +1,6 @@
 //! Checks watches with two programs. One mirrors a prefix through [`Client::watch`], while the other writes its keys
 //! and splits and merges their shards. The mirror must receive each acknowledged write exactly once and in order, and
-//! must end up equal to the cluster.
+//! must end up equal to the cluster. No value that was deleted or has a TTL may be left by then.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -59,6 +59,8 @@ struct State {
     /// Writes, from value to key, that were sent after their key was listed and that the mirror has not received yet.
     unheard: BTreeMap<Bytes, Bytes>,
     acknowledged: BTreeSet<Bytes>,
+    /// Values that must disappear: they have a TTL, or the mirror had them before an acknowledged deletion was sent.
+    doomed: BTreeSet<Bytes>,
     /// The last error from trying to open the watch. Cleared once it opens.
     refusal: Option<Failure>,
     has_begun: bool,
@@ -73,6 +75,10 @@ impl State {
             self.unheard.insert(value.clone(), key.to_owned().into());
         }
         value
+    }
+
+    fn values_in(&self, keys: &Keys) -> Vec<Bytes> {
+        self.rows.iter().filter(|(key, _)| keys.contains(key)).map(|(_, value)| value.clone()).collect()
     }
 
     /// Applies a watch event to the mirror. Returns an error if a correct watch could not have sent it.
@@ -102,8 +108,11 @@ impl State {
     }
 
     /// Describes the first mismatch between the mirror and the cluster's `rows`: a wrong value, a missed write or an
-    /// unfinished listing.
+    /// unfinished listing. A doomed value counts too, even if both have it.
     fn differs_from(&self, rows: &BTreeMap<Bytes, Bytes>) -> Option<String> {
+        if let Some((key, value)) = rows.iter().find(|(_, value)| self.doomed.contains(*value)) {
+            return Some(format!("finds {value:?} at {key:?} in the cluster, despite a deletion or a TTL"));
+        }
         let wrong = self.rows.keys().chain(rows.keys()).find(|key| self.rows.get(*key) != rows.get(*key));
         let wrong =
             wrong.map(|key| format!("has {:?} at {key:?}, and the cluster {:?}", self.rows.get(key), rows.get(key)));
@@ -213,10 +222,22 @@ impl Programs {
             values.push(value.clone());
             value
         };
+        let mut deleted = Vec::new();
         let written = match rng.below(20) {
-            0 => self.client.delete_range(Keys::range(&one, key(first + 8))).await,
-            1..4 => self.client.delete(&one).await,
-            4..7 => self.client.set_for(&one, value(&one), rng.duration(WRITE_PAUSE, TTL_MAX)).await,
+            0 => {
+                let keys = Keys::range(&one, key(first + 8));
+                deleted = lock(&self.state).values_in(&keys);
+                self.client.delete_range(keys).await
+            }
+            1..4 => {
+                deleted = lock(&self.state).values_in(&Keys::one(&one));
+                self.client.delete(&one).await
+            }
+            4..7 => {
+                let value = value(&one);
+                lock(&self.state).doomed.insert(value.clone());
+                self.client.set_for(&one, value, rng.duration(WRITE_PAUSE, TTL_MAX)).await
+            }
             7..10 => {
                 let txn = Txn::new().then(Step::set(&one, value(&one))).then(Step::set(&other, value(&other)));
                 self.client.txn(&txn).await.map(drop)
@@ -225,6 +246,7 @@ impl Programs {
         };
         if written.is_ok() {
             lock(&self.state).acknowledged.extend(values);
+            lock(&self.state).doomed.extend(deleted);
         }
     }
 
@@ -306,6 +328,8 @@ mod tests {
         assert_eq!(state.differs_from(&cluster), None, "the first write may not have happened");
         state.acknowledged.insert(first);
         assert!(state.differs_from(&cluster).unwrap().contains("has not heard"));
+        state.doomed.extend(state.values_in(&Keys::one("k")));
+        assert!(state.differs_from(&cluster).unwrap().contains("despite a deletion"));
         assert!(state.apply(put(&second, 2)).is_err() && state.apply(Event::Delete("other".into())).is_err());
     }
 }
