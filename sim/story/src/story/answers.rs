@@ -107,7 +107,7 @@ impl Call<'_> {
             |answer: &OpResult| self.shows_commit() || matches!(answer, OpResult::Txn(TxnReply::ProgramEvaluated(_)));
         match op {
             _ if self.answer.is_some_and(|(_, answer)| !is_done(answer)) => Vec::new(),
-            TxnOp::Run(program, _) => {
+            TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
                 let written = |step: &Step| match step {
                     Step::Write(key, Edit::Put(value), _) => Some((text(key), Some(text(value)))),
                     Step::Write(key, ..) => Some((text(key), None)),
@@ -375,7 +375,7 @@ impl History {
             self.add_read(call, text(key), found.as_ref().map(|found| text(&found.value)));
         };
         match (op, answer) {
-            (TxnOp::Run(program, _), TxnReply::ProgramEvaluated(ran)) => {
+            (TxnOp::Run(program, _) | TxnOp::Commit(_, program, _), TxnReply::ProgramEvaluated(ran)) => {
                 for (step, result) in program.then.iter().zip(ran.results.iter().flatten()) {
                     if let (Step::Get(key), StepResult::Found(found)) = (step, result) {
                         add(key, found);

@@ -87,6 +87,12 @@ mod tests {
     }
 
     #[test]
+    fn a_swap_explains_a_later_read() {
+        let (story, verdict) = run("check\nstores 1\nshard 1\ntick 25 1\ntxn 1 swap a1 a=1\nrun 3\nget 1 a\nrun 3");
+        assert!(story.contains("request 1 wrote") && verdict.violations.is_empty(), "{story}");
+    }
+
+    #[test]
     fn a_story_may_be_saved_on_windows_and_a_wrong_line_is_named() {
         let story = "stores 1\nshard 1\ntick 20 1\n";
         let (output, verdict) = run(story);
