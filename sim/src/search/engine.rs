@@ -75,16 +75,12 @@ pub struct Victim {
     states: Vec<Rows>,
     /// Whether the commit of the last batch failed, so that the batch may or may not be there.
     is_undecided: bool,
-    /// Number of kills of each kind.
-    pub kills: BTreeMap<KillKind, u64>,
     /// How many batches whose commit failed were absent after recovery, and how many were present.
     pub decided: (u64, u64),
     /// Number of unsynced commits that were lost.
     pub lost: u64,
     /// Number of starts that failed because of a fault.
     pub failed_opens: u64,
-    /// Number of starts that shrank the file.
-    pub compacted: u64,
     /// Whether the file is upgraded to formats 12 to 15 at some point.
     may_raise: bool,
     /// The last Raft log entry written. A crash may have lost it.
@@ -119,11 +115,9 @@ impl Victim {
             },
             states: vec![Rows::new()],
             is_undecided: false,
-            kills: BTreeMap::new(),
             decided: (0, 0),
             lost: 0,
             failed_opens: 0,
-            compacted: 0,
             may_raise: !seed.is_multiple_of(3),
             entry: Bytes::new(),
         }
@@ -153,10 +147,7 @@ impl Victim {
         self.sizes.cache_bytes = if self.random.chance(0.3) { 32 << 10 } else { EngineOptions::default().cache_bytes };
         // Often compact the file on opening, so that crashes hit compactions too.
         let engine = if self.random.chance(0.4) {
-            open_and_shrink(&self.disk, &self.sizes).map(|(engine, done)| {
-                self.compacted += u64::from(done.after < done.before);
-                engine
-            })
+            open_and_shrink(&self.disk, &self.sizes).map(|(engine, _)| engine)
         } else {
             Engine::open_with(&self.disk.mount(), &path(), &self.sizes)
         };
@@ -170,7 +161,6 @@ impl Victim {
                 self.failed_opens += 1;
             }
         }
-        *self.kills.entry(kill_kind).or_default() += 1;
         if kill_kind == KillKind::Error && self.random.chance(0.5) {
             // Shut down cleanly, and let redb write whatever it writes on close.
             drop(engine);
