@@ -22,8 +22,9 @@ use crate::{
     knobs::pick,
 };
 
-/// A period that never ends in a run, although the wall clocks of simulated nodes lie up to 34 years apart.
-const FOREVER: &str = "20000d";
+/// A period that never ends in a run. The wall clocks of simulated nodes start up to 34 years apart, and a fault can
+/// step one by 68 years in either direction.
+const FOREVER: &str = "100000d";
 /// The limit documented in docs/security.md.
 const OLD_TOKENS_MAX: usize = 8;
 /// In the audit, the old token stays valid for this time, and must have expired after twice as long.
