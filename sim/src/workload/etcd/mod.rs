@@ -128,10 +128,10 @@ fn may_be_torn(world: &World) -> bool {
 /// Runs all clients until the end of `plan`. Must run on the watcher's machine.
 async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
     let caller = |role: &str, number: usize| Caller::new(&world, &history, format!("{role}{number}"));
-    let mut open_write = None;
+    let mut left_over = None;
     // Run the race first, because any other client would reserve the range.
     if world.knobs().get::<Etcd>().races_reservation {
-        open_write = racer::race(caller("racer", 0), plan.end_at).await;
+        left_over = racer::race(caller("racer", 0), plan.end_at).await;
     }
     let (knobs, end_at) = (world.knobs().get::<Etcd>(), plan.end_at);
     let mut watchers: Vec<_> = (0..WATCHERS).map(|number| Watcher::new(caller("watcher", number), number)).collect();
@@ -148,7 +148,7 @@ async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
         clients,
         join_all((0..readers).map(|number| requests::read_at_laggards(caller("reader", number), end_at))),
         faults::inject(caller("nemesis", 0), &plan),
-        racer::delete_until_reserved(caller("racer", 1), open_write, end_at),
+        racer::delete_until_reserved(caller("racer", 1), left_over, end_at),
         OptionFuture::from(knobs.restores_keyspace.then(|| tools::restore(caller("restorer", 0), plan.heal_at))),
     )
     .await;

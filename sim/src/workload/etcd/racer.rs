@@ -15,7 +15,7 @@ use super::{caller::Caller, may_be_torn};
 use crate::{
     check::{Invariant, register::Fate},
     client::BACK_OFF,
-    cluster::call::Call,
+    cluster::{Cluster, call::Call},
     world::World,
 };
 
@@ -24,8 +24,8 @@ const STEPS: u32 = 24;
 
 /// Writes and deletes one key after another, each concurrently with an etcd call that tries to reserve the range. A
 /// cluster reserves the range only once, so the race is aimed: each call starts a little earlier than the last, until
-/// one just misses its key. A key whose write was acknowledged must stay accessible. Returns the path of a write with
-/// an unknown outcome, if there was one.
+/// one just misses its key. A key whose write was acknowledged must stay accessible. Returns the path of a key that
+/// may still exist, if there is one.
 pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
     let world = &caller.world.clone();
     // The first write runs alone, to measure how long a write takes.
@@ -44,7 +44,9 @@ pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
         match put.fate(world.now()) {
             Fate::Done(_) => {
                 world.record().count("plain keys before the reservation", 1);
-                delete_acknowledged(world, &path, node, until).await;
+                if !delete_acknowledged(world, &path, node, until).await {
+                    return Some(path);
+                }
                 (step, took) = (step + 1, Some(duration));
             }
             Fate::Open | Fate::Over(_) => return Some(path),
@@ -55,33 +57,40 @@ pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
     None
 }
 
-/// Keeps deleting the key of `open_write` until the range is reserved. A write with an unknown outcome may take effect
-/// after any deletion, and would then lock the etcd clients out for good.
-pub async fn delete_until_reserved(mut caller: Caller, open_write: Option<String>, until: Duration) {
-    let (Some(path), world) = (open_write, &caller.world) else { return };
+/// Keeps deleting the key at `path` until the range is reserved, or a deletion that starts after `until` succeeds. A
+/// write with an unknown outcome may take effect after an earlier deletion, and would lock the etcd clients out for good.
+pub async fn delete_until_reserved(mut caller: Caller, path: Option<String>, until: Duration) {
+    let (Some(path), world) = (path, &caller.world) else { return };
     let deletion = Call::new("DELETE", path, "");
-    while world.now() < until && deletion.to_any(world, caller.rng.nonzero_id()).await.status() != Some(403) {
+    while world.now() < until + World::SETTLES_WITHIN {
+        let is_late = world.now() >= until;
+        let response = deletion.to_any(world, caller.rng.nonzero_id()).await;
+        if response.status() == Some(403) || is_late && !response.is_undecided() {
+            return;
+        }
         world.sleep_until(world.now() + BACK_OFF.1).await;
     }
 }
 
-async fn delete_acknowledged(world: &World, path: &str, mut node: u64, until: Duration) {
+/// Deletes a key whose write was acknowledged. Returns false if that has not succeeded by `until`.
+async fn delete_acknowledged(world: &World, path: &str, mut node: u64, until: Duration) -> bool {
     let mut may_be_deleted = false;
     while world.now() < until {
         let deletion = Call::new("DELETE", path, "").to_any(world, node).await;
         match deletion.fate(world.now()) {
-            Fate::Done(_) => return,
+            Fate::Done(_) => return true,
             Fate::Open | Fate::Over(_) => may_be_deleted = true,
             Fate::Refused if deletion.status() == Some(403) => {
                 if !may_be_deleted && !may_be_torn(world) {
                     let why = format!("etcd: the reservation hides the acknowledged write of {path}");
                     world.record().violation(Invariant::Durable, world.now(), why);
                 }
-                return;
+                return true;
             }
             Fate::Refused => {}
         }
         node = node.wrapping_add(1);
         world.sleep_until(world.now() + BACK_OFF.0).await;
     }
+    false
 }
