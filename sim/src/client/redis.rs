@@ -26,6 +26,8 @@ pub struct Connection {
     pub timeout: Duration,
     /// The protocol version that the client has requested.
     pub version: u8,
+    /// Whether the last reply that [`Self::read`] returned was the error `UNKNOWN`.
+    pub was_unknown: bool,
 }
 
 fn lost(error: std::io::Error) -> Error {
@@ -93,6 +95,7 @@ impl Connection {
             }
         };
         let reply = in_time(&self.env, self.timeout, reading).await;
+        self.was_unknown = reply.as_ref().is_ok_and(|reply| reply.error_code() == Some("UNKNOWN"));
         reply.inspect_err(|error| self.broken = Some(error.clone()))
     }
 
@@ -124,8 +127,15 @@ impl<G: Cluster> Client<G> {
         let (env, address, timeout) = (self.env.clone(), self.cluster.redis_address(node), self.timeout());
         let connecting = async {
             let stream = env.connect(&address).await.map_err(lost)?;
-            let mut connection =
-                Connection { env: env.clone(), stream, input: BytesMut::new(), broken: None, timeout, version: 2 };
+            let mut connection = Connection {
+                env: env.clone(),
+                stream,
+                input: BytesMut::new(),
+                broken: None,
+                timeout,
+                version: 2,
+                was_unknown: false,
+            };
             if self.logs_in && self.cluster.knobs().has_users {
                 connection.exchange(&login::greeting()).await?;
             }

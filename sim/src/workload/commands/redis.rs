@@ -85,9 +85,12 @@ impl<G: Cluster> Worker<G> {
         let wrong_code = is_whole.then_some(if batch.len() == 1 { "NOTDONE" } else { "LOADING" });
         let mut is_usable = true;
         for line in batch {
+            // The exception is `EXISTS` directly after a script with an unknown outcome.
+            let may_be_not_done = connection.was_unknown && line.words[0].eq_ignore_ascii_case(b"EXISTS");
             let reply = connection.read().await;
             is_usable &= reply.is_ok();
             let reply = match reply {
+                Ok(reply) if may_be_not_done && reply.error_code() == Some("NOTDONE") => classify(reply),
                 Ok(reply) if wrong_code.is_some() && reply.error_code() == wrong_code => Err(Error::invalid(reply)),
                 reply => reply.and_then(classify),
             };
