@@ -64,7 +64,7 @@ def hunt(simulator: str, bug: int | str, first_seed: int, budget: int = LIMITS[-
                 result.ran = cpu_seconds(child.pid)
             elif re.match(r"(seed \d+:|schedule \d+|(engine|etcd) seed \d+) FAILED", line):
                 result.found = cpu_seconds(child.pid)
-                result.violation = f"{line.strip()} {next(child.stdout).strip()}"
+                result.violation = f"{line.strip()} {next(child.stdout, '').strip()}"
             elif re.match(r"kept as|again: .* (engine|etcd) --seeds", line) and result.found is not None:
                 if passes_without_bug(simulator, line):
                     break

@@ -12,6 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 import blind
 
 BUDGET = 30
+# Each bug has its own seeds. Otherwise the dozen runs that fit into the budget would decide the whole comparison.
+SEEDS_PER_BUG = 1009
 
 
 def main() -> None:
@@ -19,13 +21,14 @@ def main() -> None:
         sys.exit(__doc__)
     old, new, first_seed, *bugs = sys.argv[1:]
 
-    def hunt_with_both(bug: str) -> list[float | None]:
-        return [blind.hunt(simulator, bug, int(first_seed), BUDGET).found for simulator in (old, new)]
+    def hunt_with_both(index: int) -> list[float | None]:
+        seed = int(first_seed) + SEEDS_PER_BUG * index
+        return [blind.hunt(simulator, bugs[index], seed, BUDGET).found for simulator in (old, new)]
 
     print("| bug | old, CPU seconds | new, CPU seconds |\n|---|---|---|")
     finds = [0, 0]
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        for bug, times in zip(bugs, pool.map(hunt_with_both, bugs), strict=True):
+        for bug, times in zip(bugs, pool.map(hunt_with_both, range(len(bugs))), strict=True):
             finds = [count + (time is not None) for count, time in zip(finds, times, strict=True)]
             cells = ["not found" if time is None else f"{time:.0f}" for time in times]
             print(f"| `{bug}` | {' | '.join(cells)} |", flush=True)
