@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What no seed decides is noticed: the order of a hash set, a counter of the process and the host's clock, each planted, change
+# What no seed decides is noticed: the order of a hash set and a counter of the process, each planted, change
 # the trace of a run, and the comparison says so. Needs a simulator with planted bugs.
 #   .ci/leaks.sh [SIMULATOR]
 set -euo pipefail
@@ -20,6 +20,5 @@ differs() {
 }
 
 differs leak-hash-order
-differs leak-real-clock
 # Two fresh processes count alike.
 differs leak-global-counter --together 2

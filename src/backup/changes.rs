@@ -12,7 +12,6 @@
 
 use std::fmt::Write as _;
 
-use matrixkv_base::planted;
 use matrixkv_client::{
     api::export::Page,
     row_format::{escape, unescape},
@@ -27,7 +26,6 @@ use super::{
 /// The rows of a page, each with the rest of its TTL in milliseconds.
 fn rows_of(page: &Page) -> impl Iterator<Item = (&str, Option<u64>)> {
     let mut ttls = page.ttls.iter().peekable();
-    planted!(BackUpWithoutTtls, ttls.by_ref().for_each(drop));
     let lines = page.rows.split_terminator('\n').enumerate();
     lines.map(move |(place, line)| (line, ttls.next_if(|(row, _)| *row == place).map(|(_, millis)| *millis)))
 }
@@ -104,7 +102,6 @@ impl<'a> Changes<'a> {
     /// The cluster has none of the earlier backup's next keys before `end`, which is empty for the end of all keys.
     fn add_deletions(&mut self, text: &mut String, end: &[u8]) -> Result<(), String> {
         while let Some((key, _)) = self.rows.next_if(|key| end.is_empty() || key < end)? {
-            planted!(OmitDeletions, continue);
             writeln!(text, "{DELETED}{}", escape(&key)).expect("a string takes all text");
         }
         Ok(())

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv_base::{planted, probe::probe};
+use matrixkv_base::probe::probe;
 use matrixkv_client::{
     Failure,
     http::{Answer, format_error_response},
@@ -215,13 +215,6 @@ async fn write(tool: &ToolClient, key: &[u8], entry: &Entry, present: Present) -
         Present::Keep => &[("if-none-match", "*")],
     };
     let put = Request { method: "PUT", path: &path, headers, body: &entry.value, key: Some(key) };
-    planted!(RestoreAsJson, {
-        let texts = (str::from_utf8(key), str::from_utf8(&entry.value));
-        if let ((Ok(text), Ok(value)), None) = (texts, entry.millis) {
-            let body = serde_json::json!(matrixkv_client::api::keys::Pair { key: text, value }).to_string();
-            return tool.write(Request { method: "POST", path: "/set", body: body.as_bytes(), ..put }).await;
-        }
-    });
     if path.len() > PATH_BYTES_MAX {
         let path = format!("/import?key-bytes={}{}", key.len(), ttl('&'));
         let body = [key, &entry.value].concat();

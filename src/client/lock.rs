@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use matrixkv_base::{buggify::buggify, planted, probe::probe, types::Instant};
+use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 use matrixkv_env::{Env, Signal, SignalSender, within};
 use tokio::sync::oneshot;
 
@@ -301,9 +301,7 @@ impl<E: Env> LockTask<E> {
     /// Sets the time until which this program considers the lock held: the time at which the request was `sent`, plus
     /// the TTL, minus a safety margin.
     fn extend_lock_validity(&self, sent: Instant) {
-        planted!(LockTtlFromResponse, let sent = self.now());
         let until = sent + (self.ttl - self.ttl / SAFETY_MARGIN_TTL_DIVISOR);
-        planted!(HoldLockPastTtl, let until = until + self.ttl);
         *self.valid_until.lock().expect("lock poisoned") = until;
     }
 

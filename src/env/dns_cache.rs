@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv_base::{invariant::invariant, planted, probe::probe, types::Instant};
+use matrixkv_base::{invariant::invariant, probe::probe, types::Instant};
 
 use super::{Platform, Signal, SignalSender, within};
 
@@ -49,7 +49,6 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         host: &str,
         look_up: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
-        planted!(CancelSlowDnsLookup, return look_up.await);
         let done_signal = self.start_lookup(env, host, look_up);
         if self.cached_result(host).is_some() {
             let is_late = within(env, WAIT_BEFORE_CACHE_FALLBACK, done_signal.raised()).await.is_none();

@@ -5,12 +5,11 @@ use std::{assert_matches, collections::BTreeMap};
 use matrixkv::{
     data_dir_lifecycle::{Action, ClusterSurvey, DataDirLifecycle, DataDirStatus, LifecycleEvent},
     health::{HealthPoll, PollResponse, ProphetLeaderStatus},
-    planted::Bug,
     types::{ClusterId, Epoch, Instant, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{DiskReport, HealthReport, StoreHealthReport, StoreInfo},
 };
 
-use crate::{planted::fails_only_with, prophet::store};
+use crate::prophet::store;
 
 /// A shard with voters on the stores 1 to 3.
 fn shard(id: u64, start: &str, end: &str, version: u64) -> Shard {
@@ -87,9 +86,7 @@ fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
 /// An administrator who is not told of the new half takes its next replica away.
 #[test]
 fn trouble_follows_its_keys_over_a_split_between_two_looks() {
-    fails_only_with(Bug::HealthCheckMissesSplitShards, || {
-        let mut diagnosis = roll_call(vec![shard(1, "", "", 1)]).diagnose();
-        diagnosis.merge_repeated_poll([answer(vec![shard(1, "", "m", 2), shard(2, "m", "", 2)])]);
-        assert_eq!(diagnosis.health().shards, 2);
-    });
+    let mut diagnosis = roll_call(vec![shard(1, "", "", 1)]).diagnose();
+    diagnosis.merge_repeated_poll([answer(vec![shard(1, "", "m", 2), shard(2, "m", "", 2)])]);
+    assert_eq!(diagnosis.health().shards, 2);
 }

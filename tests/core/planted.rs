@@ -20,7 +20,6 @@ fn the_table_names_tests_that_plant_their_bugs() {
         include_str!("engine/damage.rs"),
         include_str!("engine/space.rs"),
         include_str!("data_dir_lifecycle.rs"),
-        include_str!("health.rs"),
         include_str!("prophet/restore.rs"),
         include_str!("schedule/space.rs"),
     ];

@@ -26,7 +26,7 @@ fn each_bug_has_a_statement() {
     let placed: BTreeSet<_> = acting.flat_map(|(head, _)| words(head).take_while(|word| *word != "if")).collect();
     let list = fs::read_to_string(format!("{ROOT}/src/base/planted/bugs.rs")).unwrap();
     let declared: BTreeSet<_> = list.lines().filter_map(|line| Some(line.trim().split_once(" = \"")?.0)).collect();
-    assert!(!declared.is_empty(), "the list is gone");
+    assert!((1..=100).contains(&declared.len()), "{} bugs are planted, and the limit is 100", declared.len());
     let missing: Vec<_> = declared.difference(&placed).collect();
     assert!(missing.is_empty(), "no `planted!` statement in src names {missing:?}");
 }

@@ -50,7 +50,7 @@ pub fn a_chain_of_increments_restores_exactly() {
 /// point is restored.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn each_point_of_a_continuous_backup_shows_its_cut() {
+fn each_point_of_a_continuous_backup_shows_its_cut() {
     let mut knobs = small(4).with(Backups { backs_up: true, follows: true, ..Backups::default() });
     Transactions::add_to(&mut knobs, millis(300));
     let report = must_hold(knobs, Plan::empty(secs(24)).every(secs(7), secs(5), 3, kill_leader));

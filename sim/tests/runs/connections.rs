@@ -24,24 +24,22 @@ fn names(kind: NamesDo) -> BadNames {
     BadNames { kind, nodes: vec![0, 1, 2], lasts: secs(2) }
 }
 
-/// All nodes restart with each other's addresses, and DNS is updated two seconds later. Seen to fail with the planted
-/// bug `keep-wrong-peer`.
+/// All nodes restart with each other's addresses, and DNS is updated two seconds later.
 #[test]
-pub fn names_lead_to_the_wrong_nodes() {
+fn names_lead_to_the_wrong_nodes() {
     heals(small(70, Transport::Streams), names(NamesDo::Swap));
     heals(small(71, Transport::Datagrams), names(NamesDo::Swap));
 }
 
-/// Each DNS lookup takes longer than the connect timeout. Seen to fail with the planted bug `wait-for-slow-name`.
+/// Each DNS lookup takes longer than the connect timeout.
 #[test]
-pub fn the_first_name_server_is_dead() {
+fn the_first_name_server_is_dead() {
     heals(small(72, Transport::Streams), names(NamesDo::Slow));
 }
 
-/// A node is cut off from Prophet's leader, and each envelope may arrive twice. Seen to fail with the planted bug
-/// `never-forward`.
+/// A node is cut off from Prophet's leader, and each envelope may arrive twice.
 #[test]
-pub fn one_link_is_cut() {
+fn one_link_is_cut() {
     let knobs = small(73, Transport::Datagrams);
     let knobs = Knobs { links: Links { duplicate: 0.3, ..knobs.links }, ..knobs };
     heals(knobs, CutLink { node: Target::ProphetLeader, other: 1, lasts: secs(3) });

@@ -28,8 +28,7 @@ fn with_elections(plan: Plan) -> Plan {
     plan.every(millis(6500), secs(3), 8, |n| Isolate { node: Target::Leader(n.into()), lasts: millis(1500) })
 }
 
-/// No entry is applied twice, and no acknowledged write is lost. Aims at linearizability and identical replicas. Seen
-/// to fail with the planted bugs `acknowledge-before-commit` and `apply-twice-after-restart`.
+/// No entry is applied twice, and no acknowledged write is lost. Aims at linearizability and identical replicas.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn leader_killed_with_proposals_in_flight() {
@@ -37,8 +36,7 @@ pub fn leader_killed_with_proposals_in_flight() {
     must_survive(few_keys(1), repeated(secs(6), millis(1200), 24, kill), "kill-leader", 15);
 }
 
-/// A node loses power just after it has persisted and sent its vote. Aims at election safety. Seen to fail with the
-/// planted bug `forget-vote`.
+/// A node loses power just after it has persisted and sent its vote. Aims at election safety.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn power_lost_right_after_a_vote() {
@@ -49,8 +47,7 @@ pub fn power_lost_right_after_a_vote() {
 }
 
 /// A node loses power while it persists its vote: while writing the WAL record, syncing it, or writing the header that
-/// follows. Either the vote is durable and counts, or it is lost and was never sent. Aims at election safety. Seen to
-/// fail with the planted bugs `skip-sync` and `forget-vote`.
+/// follows. Either the vote is durable and counts, or it is lost and was never sent. Aims at election safety.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn power_lost_inside_the_commit_of_a_vote() {
@@ -61,8 +58,7 @@ fn power_lost_inside_the_commit_of_a_vote() {
 }
 
 /// A node loses power during a checkpoint, which moves the WAL's contents into the data files. Aims at identical
-/// replicas and durability. Seen to fail with the planted bug `skip-sync`, and when the WAL is reset before the
-/// checkpoint is durable.
+/// replicas and durability. Seen to fail when the WAL is reset before the checkpoint is durable.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn power_lost_inside_a_checkpoint() {
@@ -98,8 +94,7 @@ fn power_lost_after_a_sync_that_failed_and_a_restart() {
     must_survive(knobs, plan, "disk-error", 15);
 }
 
-/// All nodes lose power at once, and every acknowledged write survives. Aims at durability and election safety. Seen to
-/// fail with the planted bug `skip-sync`.
+/// All nodes lose power at once, and every acknowledged write survives. Aims at durability and election safety.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn all_nodes_lose_power_at_once() {
@@ -109,8 +104,7 @@ pub fn all_nodes_lose_power_at_once() {
     must_survive(knobs, plan, "power-loss-all", 4);
 }
 
-/// A node is killed repeatedly during startup. Aims at identical replicas. Seen to fail with the planted bug
-/// `apply-twice-after-restart`.
+/// A node is killed repeatedly during startup. Aims at identical replicas.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_node_dies_at_every_moment_of_its_start() {
@@ -120,7 +114,6 @@ pub fn a_node_dies_at_every_moment_of_its_start() {
 }
 
 /// A node loses power during each of its first disk operations after a restart. Aims at election safety and durability.
-/// Seen to fail with the planted bugs `skip-sync` and `forget-vote`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn power_lost_at_every_durable_step_of_a_start() {
@@ -133,7 +126,7 @@ pub fn power_lost_at_every_durable_step_of_a_start() {
 }
 
 /// A leader that is partitioned together with its clients acknowledges no writes and serves no stale reads. Aims at
-/// linearizability. Seen to fail with the planted bug `read-without-quorum`.
+/// linearizability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn leader_cut_off_with_clients_on_its_side() {
@@ -172,8 +165,7 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
     }
 }
 
-/// One link at a time is cut in one direction. Aims at linearizability. Seen to fail with the planted bug
-/// `acknowledge-before-commit`.
+/// One link at a time is cut in one direction. Aims at linearizability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn one_way_cuts() {
@@ -184,7 +176,7 @@ pub fn one_way_cuts() {
 }
 
 /// A third of all envelopes are lost, a third are duplicated, and many are delayed, some past a restart of their
-/// receiver. Aims at linearizability and election safety. Seen to fail with the planted bug `propose-doubled-envelope`.
+/// receiver. Aims at linearizability and election safety.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_storm_of_duplicate_and_late_envelopes() {
@@ -216,7 +208,7 @@ pub fn a_dead_leader_is_replaced_before_the_time_out() {
 }
 
 /// A leader's disk stalls for half a minute. Leadership moves, and every key is read and written during the stall. Aims
-/// at liveness. Seen to fail with the planted bug `acknowledge-before-commit`.
+/// at liveness.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 pub fn a_leaders_disk_stands_still() {
@@ -284,11 +276,10 @@ fn returns_empty(seed: u64, node: usize) -> Report {
 }
 
 /// The first Prophet node returns with an empty data directory and an empty `join`. It must not bootstrap a second
-/// cluster, but join the one that contacts it. Aims at linearizability, consistent ranges and members. Seen to fail
-/// with the planted bug `found-second-cluster`.
+/// cluster, but join the one that contacts it. Aims at linearizability, consistent ranges and members.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn the_first_prophet_node_returns_empty() {
+fn the_first_prophet_node_returns_empty() {
     for seed in [56, 156] {
         returns_empty(seed, 0);
     }
@@ -311,8 +302,8 @@ pub fn the_first_prophet_node_returns_empty_and_alone() {
 }
 
 /// A node other than the founder returns with an empty data directory. It becomes a new Prophet member and a new store,
-/// and never votes under its old id. Aims at election safety, consistent ranges and members. Seen to fail with the
-/// planted bug `revive-lost-member`, and when Prophet gives such a store its old id.
+/// and never votes under its old id. Aims at election safety, consistent ranges and members. Seen to fail when Prophet
+/// gives such a store its old id.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_known_node_returns_empty() {

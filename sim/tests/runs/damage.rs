@@ -23,7 +23,7 @@ fn endure(fault: LastingFault, seed: u64) -> Report {
 /// corrupt value in a snapshot that is still being received. Aims at recovery and durability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn values_are_damaged_on_all_nodes() {
+fn values_are_damaged_on_all_nodes() {
     let report = endure(LastingFault::DamagedValues { nodes: 3 }, 1);
     at_least(&report, "power cuts in repairs", 1);
     at_least(&report, "values damaged in an arriving snapshot", 1);
@@ -89,7 +89,7 @@ fn a_refill_survives_a_power_cut_at_each_step() {
 /// Aims at recovery and durability.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn the_last_copy_of_a_value_is_kept() {
+fn the_last_copy_of_a_value_is_kept() {
     for keeper in [Keeper::Away, Keeper::Removed, Keeper::Refilled] {
         endure(LastingFault::LastCopy { keeper }, 1);
     }
@@ -105,7 +105,7 @@ pub fn a_value_waits_for_a_replica_that_is_behind() {
 /// Aims at recovery.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn the_slow_scrub_finds_what_no_request_reads() {
+fn the_slow_scrub_finds_what_no_request_reads() {
     endure(LastingFault::ColdDamage {}, 1);
 }
 
@@ -175,7 +175,7 @@ pub fn read_errors_meet_all_running_nodes() {
 /// With a slow disk, the commands of many clients are batched into one entry. Aims at identical replicas.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn entries_of_many_commands_meet_damaged_values() {
+fn entries_of_many_commands_meet_damaged_values() {
     let text = "heal-at = '12s'\nend-at = '13s'\nfault = [{ at = '6s', fault = 'bit-rot', lasts = '5s' }]\n[knobs]\n\
         nodes = 3\nshards = 1\nkeys = 60\nvalue-bytes-max = 100\nthink-max = '30ms'\njournal-bytes-max = 8192\n\
         disk-latency = ['2ms', '8ms']\nworkloads = ['transactions']";

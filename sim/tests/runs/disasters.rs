@@ -12,10 +12,10 @@ use matrixkv_sim::{
 
 use crate::support::*;
 
-/// Aims at `stopped` and `access`. Seen to fail with the planted bug `recover-from-own-knowledge`.
+/// Aims at `stopped` and `access`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn the_last_member_has_missed_a_store() {
+fn the_last_member_has_missed_a_store() {
     let knobs = Knobs { shard_capacity: 64 << 20, ..patient(splitting(1)) };
     let knobs = Knobs { has_users: true, clients: 2, think_max: millis(400), ..on_nodes(4, knobs) };
     let disaster = LoseMajority { pick: 4, loss: Loss::Forgotten, down: secs(1) };
@@ -24,7 +24,7 @@ pub fn the_last_member_has_missed_a_store() {
     at_least(&report, "shards in previews: one-replica", 1);
 }
 
-/// Aims at `administration`. Seen to fail with the planted bug `preview-from-own-routes`.
+/// Aims at `administration`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_last_member_has_missed_moves() {

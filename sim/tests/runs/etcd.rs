@@ -28,7 +28,7 @@ fn crashes() -> Plan {
 /// Aims at the order of revisions, at watches and at leases.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn sequencers_change() {
+fn sequencers_change() {
     let report = must_hold(serving_etcd(1, 8), crashes());
     for (counter, times) in
         [("etcd revisions", 50), ("etcd progress", 5), ("etcd keep-alives", 3), ("etcd keyspaces split", 1)]
@@ -41,7 +41,7 @@ pub fn sequencers_change() {
 /// of revisions.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn commits_of_replaced_sequencers_come_late() {
+fn commits_of_replaced_sequencers_come_late() {
     let pause = |_| at_probe("an etcd sequencer sends a commit with revisions", Harm::Pause, secs(4));
     // Use a long deadline: the node would abandon the commit if its deadline passed during the pause.
     let knobs = Knobs { request_deadline: secs(6), ..serving_etcd(1, 8) };

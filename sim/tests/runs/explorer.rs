@@ -35,7 +35,7 @@ fn schedules_pass_and_do_not_depend_on_the_jobs() {
 }
 
 /// The bugs cause a wrong read, a violated observer invariant, a wrong version, a duplicate write that is applied
-/// again, a replica that is never removed, and wrong shard stats after a split.
+/// again, and a replica that is never removed.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_planted_bug_becomes_a_short_story_that_fails_only_with_it() {

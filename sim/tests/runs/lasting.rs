@@ -44,7 +44,7 @@ pub fn leaders_leave_a_distant_node() {
 /// A read through a node that is not the leader needs two round trips, which is longer than its first attempt waits.
 /// Aims at service.
 #[test]
-pub fn a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader() {
+fn a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader() {
     endure(LastingFault::AllDistant { round_trip: millis(550) });
 }
 
@@ -64,7 +64,7 @@ fn no_request_waits_for_a_frozen_leader_that_was_replaced() {
 /// Aims at service.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn greedy_scans_starve_no_small_write() {
+fn greedy_scans_starve_no_small_write() {
     endure(LastingFault::GreedyScans { clients: 64 });
 }
 

@@ -59,7 +59,7 @@ pub fn links_that_flap_at_the_period_of_elections() {
 }
 
 /// Nodes are repeatedly isolated one by one, and reconnected in a different order. Aims at linearizability and
-/// liveness. Seen to fail with the planted bugs `read-without-quorum`, `honour-any-destroy` and `lingering-learner`.
+/// liveness.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn swizzles_over_subsets() {
@@ -73,7 +73,7 @@ pub fn swizzles_over_subsets() {
 }
 
 /// Connections break in the middle of a frame, and no partial frame is accepted. Aims at linearizability. Seen to fail
-/// when a partial frame is padded with zeros and accepted, and with the planted bug `retry-unknown-write`.
+/// when a partial frame is padded with zeros and accepted.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn connections_break_in_mid_frame() {
@@ -84,8 +84,7 @@ pub fn connections_break_in_mid_frame() {
     must_survive(knobs, repeated(secs(6), millis(150), 150, reset), "reset", 150);
 }
 
-/// Writes time out and commit late, after other writes, and none may be applied twice. Aims at linearizability. Seen to
-/// fail with the planted bug `retry-unknown-write`.
+/// Writes time out and commit late, after other writes, and none may be applied twice. Aims at linearizability.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn writes_that_time_out_commit_late() {
@@ -97,7 +96,7 @@ pub fn writes_that_time_out_commit_late() {
 }
 
 /// Leaders die one after the other, on slow links: each new leader gets reads before it has committed anything. Aims at
-/// linearizability. Seen to fail with the planted bug `read-without-quorum`.
+/// linearizability.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn reads_on_a_leader_that_has_committed_nothing() {

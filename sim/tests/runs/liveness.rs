@@ -124,19 +124,18 @@ fn ends_with(seed: u64, fault: LastFault) {
     at_least(&report, &format!("failovers after {}", fault.name()), 1);
 }
 
-/// The followers of a killed leader campaign as soon as its port refuses connections. Aims at the time bounds. Seen to
-/// fail with the planted bug `no-fast-failover`.
+/// The followers of a killed leader campaign as soon as its port refuses connections. Aims at the time bounds.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn a_killed_leader_is_replaced_before_a_time_out() {
+fn a_killed_leader_is_replaced_before_a_time_out() {
     ends_with(62, LastFault::Kill);
 }
 
 /// A node that shuts down gracefully transfers its leaderships at once, and responds to the writes in flight. Aims at
-/// the time bounds. Seen to fail with the planted bug `stop-without-hand-over`.
+/// the time bounds.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn a_node_that_stops_hands_over() {
+fn a_node_that_stops_hands_over() {
     ends_with(63, LastFault::Stop);
 }
 

@@ -18,7 +18,7 @@ use matrixkv_sim::{
 const RESERVE: u64 = matrixkv_sim::knobs::DISK_RESERVE;
 
 /// Nodes are killed many times at arbitrary points between applying entries and persisting the result. Aims at
-/// identical replicas. Seen to fail with the planted bug `apply-twice-after-restart`.
+/// identical replicas.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn crashes_between_data_and_applied_index() {
@@ -51,8 +51,7 @@ fn reads_do_not_wait_for_the_syncs_of_writes() {
     assert!(get < 15 && set >= 30, "half of the gets take {get} ms, and half of the sets {set} ms");
 }
 
-/// A single-replica group loses power right after it responds. Aims at durability. Seen to fail with the planted bugs
-/// `acknowledge-before-commit` and `skip-sync`.
+/// A single-replica group loses power right after it responds. Aims at durability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_group_of_one_loses_power() {
@@ -119,10 +118,10 @@ pub fn disks_err_as_all_is_healed() {
 
 /// Disks become nearly full, first two at a time and then all at once. Writes are rejected before a disk write fails,
 /// and accepted again when there is free space. Reads and deletes keep working. Aims at linearizability and liveness.
-/// Seen to fail with the planted bug `check-space-once`, and when a store rejects deletes as early as writes.
+/// Seen to fail when a store rejects deletes as early as writes.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn disks_are_full() {
+fn disks_are_full() {
     for seed in [26, 126] {
         let full = |n: u32| {
             let left = RESERVE / 2 * (n as u64 % 2 + 1);
@@ -298,7 +297,7 @@ pub fn most_replicas_are_lost_for_good() {
 /// and recovers when the load ends. Aims at linearizability and liveness. Seen to fail when every request is admitted.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn ten_times_the_clients_on_slow_disks() {
+fn ten_times_the_clients_on_slow_disks() {
     let knobs = Knobs { clients: 80, requests_max: 6, ..crowd(patient(splitting(52))) };
     let overload = Overload { latency: millis(15), lasts: secs(15) };
     let plan = Plan::empty(LENGTH).with(secs(8), overload).must_serve(secs(25), LENGTH);

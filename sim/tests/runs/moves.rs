@@ -27,7 +27,7 @@ fn learners_come_to_node_4(at: u64) -> Plan {
 /// fail when a learner is promoted before it has caught up.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn a_learner_dies_before_it_has_caught_up() {
+fn a_learner_dies_before_it_has_caught_up() {
     let dies = at_moment(Moment::Receiving, secs(0), Harm::Kill, secs(14));
     for seed in [40, 140] {
         let plan = learners_come_to_node_4(13)
@@ -42,11 +42,11 @@ pub fn a_learner_dies_before_it_has_caught_up() {
 }
 
 /// All but one of a shard's replicas are removed in quick succession, including its leaders. Aims at election safety
-/// and liveness. Seen to fail with the planted bug `honour-any-destroy`. Transferring leadership before the removal was
-/// not seen to matter here, because the leader announces the commit of its removal before it is destroyed.
+/// and liveness. Transferring leadership before the removal was not seen to matter here, because the leader announces
+/// the commit of its removal before it is destroyed.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn leaders_are_removed() {
+fn leaders_are_removed() {
     let remove = |n: u32| Move { what: MoveKind::Remove, group: u64::from(n / 5), node: n as usize % 5 };
     let plan = repeated(secs(8), millis(250), 60, remove);
     for seed in [41, 141] {
@@ -56,10 +56,10 @@ pub fn leaders_are_removed() {
 }
 
 /// Replicas are removed from a store and added back while it is isolated. No removed replica may come back, vote, or
-/// linger. Aims at election safety, durability and liveness. Seen to fail with the planted bug `honour-any-destroy`.
+/// linger. Aims at election safety, durability and liveness.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn removed_replicas_are_gone_whatever_they_heard() {
+fn removed_replicas_are_gone_whatever_they_heard() {
     let mut plan = Plan::empty(LENGTH);
     for n in 0..8 {
         let (node, group) = (n as usize % 5, n);
@@ -93,8 +93,7 @@ pub fn two_of_three_replicas_are_replaced() {
 }
 
 /// A store is isolated while learners are being added to it, until it is marked Down and they are removed. Learners
-/// never vote and there is no election, but they must still be destroyed when the store returns. Aims at liveness. Seen
-/// to fail with the planted bug `lingering-learner`.
+/// never vote and there is no election, but they must still be destroyed when the store returns. Aims at liveness.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_learner_is_removed_while_it_is_away() {
@@ -156,11 +155,10 @@ pub fn peers_notify_a_replica_that_was_replaced() {
     }
 }
 
-/// Splits, moves of replicas and leaders, a drain, kills and a late store, all at once. Seen to fail with the planted
-/// bug `give-id-twice`.
+/// Splits, moves of replicas and leaders, a drain, kills and a late store, all at once.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn everything_moves_at_once() {
+fn everything_moves_at_once() {
     let mut plan = repeated(secs(4), millis(400), 40, |n| nth_move(n, &MOVES, 7, 1));
     for n in 0..8 {
         plan = plan.with(secs(5 + n), SplitAt { key: 2 * n as usize + 1 });
@@ -175,10 +173,10 @@ pub fn everything_moves_at_once() {
 }
 
 /// Half of the clients export a shard again and again, page by page, and the others write to it, while its replicas and
-/// its leadership move and it splits. Aims at linearizability. Seen to fail with the planted bug `export-from-newest`.
+/// its leadership move and it splits. Aims at linearizability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn exports_go_on_while_replicas_move() {
+fn exports_go_on_while_replicas_move() {
     let plan = repeated(secs(5), millis(400), 30, |n| nth_move(n, &MOVES, 0, 1));
     let asks = |client: usize| {
         let step = |n: usize| {

@@ -13,13 +13,13 @@ use matrixkv_sim::{
 
 /// Prophet's leader is repeatedly isolated while it moves replicas, and a tenth of all envelopes are delayed. The old
 /// leader's orders therefore reach shards that already follow the new leader's. Aims at consistent ranges and members,
-/// and liveness. Seen to fail with the planted bug `give-id-twice`.
+/// and liveness.
 ///
 /// The story `a_stale_order_is_void` checks that an order for an older membership is ignored. Executing one would do no
 /// lasting harm here, since ids are never reused.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn the_orders_of_an_old_prophet_come_late() {
+fn the_orders_of_an_old_prophet_come_late() {
     let mut void = 0;
     for seed in [46, 146, 246, 346] {
         let knobs = patient(moving(seed));
@@ -52,8 +52,7 @@ pub fn the_data_path_goes_on_without_prophet() {
 }
 
 /// Prophet's leader is repeatedly killed or isolated. No id may be allocated twice, and no store may be marked Down as
-/// a result. Aims at consistent ranges and members, and liveness. Seen to fail with the planted bugs `give-id-twice`
-/// and `down-from-saved-heartbeats`.
+/// a result. Aims at consistent ranges and members, and liveness.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn prophet_changes_hands() {
@@ -68,11 +67,10 @@ pub fn prophet_changes_hands() {
 }
 
 /// The cluster has a user, and all nodes lose power. Two of them start three seconds before Prophet does: they still
-/// refuse requests without a token. Aims at access control and liveness. Seen to fail with the planted bug
-/// `forget-users`.
+/// refuse requests without a token. Aims at access control and liveness.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn strangers_stay_out() {
+fn strangers_stay_out() {
     let down = vec![secs(3), secs(3), secs(3), millis(100), millis(100)];
     let knobs = Knobs { has_users: true, ..patient(moving(93)) };
     let report = must_hold(knobs, repeated(secs(10), secs(7), 3, |_| PowerLossAll { down: down.clone() }));
@@ -80,7 +78,7 @@ pub fn strangers_stay_out() {
 }
 
 /// Nodes join before, while and after a cluster gets its first user, under each security configuration. Aims at access
-/// control. Seen to fail with the planted bug `admit-any-node`.
+/// control.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn nodes_join_around_the_first_user() {
@@ -135,11 +133,10 @@ pub fn settings_change_while_prophet_changes_hands() {
 }
 
 /// The whole cluster is without power for longer than every down-time, and no store is marked Down because of it. Aims
-/// at liveness. Seen to fail when Prophet's new leader counts heartbeats missed before its election (the planted bug
-/// `down-from-saved-heartbeats`).
+/// at liveness. Seen to fail when Prophet's new leader counts heartbeats missed before its election.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn a_long_power_cut_makes_no_store_down() {
+fn a_long_power_cut_makes_no_store_down() {
     for seed in [54, 154] {
         let down = vec![secs(14); 5];
         let knobs = Knobs { peer_down_time: secs(6), store_down_time: secs(6), ..moving(seed) };
@@ -150,11 +147,10 @@ pub fn a_long_power_cut_makes_no_store_down() {
 
 /// Prophet's members, including the founder, lose their data directories one after another and return under their old
 /// names, while Prophet's leader is repeatedly killed. Each rejoins with a new replica id. Aims at consistent ranges
-/// and members, and liveness. Seen to fail when Prophet rejects a member that lost its data directory, and with the
-/// planted bug `revive-lost-member`.
+/// and members, and liveness. Seen to fail when Prophet rejects a member that lost its data directory.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn members_return_empty_again_and_again() {
+fn members_return_empty_again_and_again() {
     let knobs = Knobs { starts: vec![secs(0); 5], shards: 2, ..moving(62) };
     let mut plan = Plan::empty(secs(80));
     for n in 0..4 {
@@ -191,7 +187,7 @@ pub fn nodes_come_back_at_other_ports() {
 /// cluster.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn peers_wait_for_each_other_and_for_replicas() {
+fn peers_wait_for_each_other_and_for_replicas() {
     let starts = vec![secs(1), millis(0), secs(6), millis(0)];
     let knobs = Knobs { has_peers: true, nodes: 4, starts, clients: 4, ..moving(5) };
 

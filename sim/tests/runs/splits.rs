@@ -25,7 +25,7 @@ pub fn a_follower_that_the_log_has_left_behind() {
 }
 
 /// Under load, leaders are repeatedly killed after proposing a split, while it commits, and after applying it. Aims at
-/// consistent ranges and members, linearizability and durability. Seen to fail with the planted bug `drop-epoch-check`.
+/// consistent ranges and members, linearizability and durability.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn leaders_die_while_their_shards_split() {
@@ -65,7 +65,7 @@ fn shards_split_while_a_follower_is_away() {
 
 /// Every node cached its routes before any split; then leaders change, and links between pairs of nodes are cut. Stale
 /// routes therefore point to the old shard's leader, which sees none of the writes to the new shard. Aims at
-/// linearizability. Seen to fail with the planted bug `drop-range-check-of-reads`.
+/// linearizability.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn stale_routes_everywhere() {
@@ -97,7 +97,7 @@ pub fn splits_in_quick_succession_while_replicas_move() {
 
 /// A leader accepts reads while a split is in flight, and its disk stalls while it applies the split. Meanwhile another
 /// replica leads the new shard and writes to it, while the old shard has no new leader yet. Only then do the reads
-/// execute. Aims at linearizability. Seen to fail with the planted bug `drop-range-check-of-reads`.
+/// execute. Aims at linearizability.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_read_waits_while_its_shard_is_split() {

@@ -52,7 +52,7 @@ fn must_transact(knobs: Knobs, plan: Plan, until: Duration) {
 /// for resolvers to inspect them.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn hot_keys_over_slow_links() {
+fn hot_keys_over_slow_links() {
     let knobs = Knobs { tick: millis(60), ..dense(1, (20, 30), secs(5)) };
     let report = must_hold(knobs, Plan { heal_at: secs(1), ..Plan::empty(secs(22)) });
     at_least(&report, "transactions done", 60);
@@ -63,7 +63,7 @@ pub fn hot_keys_over_slow_links() {
 /// Meanwhile the clients of other nodes commit.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn readers_reach_one_shard_late() {
+fn readers_reach_one_shard_late() {
     let knobs = Knobs { mix: Mix::Divided, ..dense(2, (1, 3), secs(2)) }
         .with(Transactions { transaction_round: millis(100), ..Transactions::default() });
     let links = Links { latency: (millis(100), millis(110)), ..knobs.links };
@@ -131,7 +131,7 @@ fn pipelines_keep_their_order_while_an_upgrade_is_held() {
 
 /// The wall clock of one node is an hour ahead, and scripts on one key run on all nodes in turn.
 #[test]
-pub fn scripts_get_the_time_of_their_shard() {
+fn scripts_get_the_time_of_their_shard() {
     let times = Transactions { transaction_round: secs(60), reads_script_time: true, ..Transactions::default() };
     let knobs = Knobs { tick: millis(100), ..dense(7, (1, 3), secs(5)) }.with(times);
     let plan = Plan::empty(secs(24)).with(secs(5), WallClockStep { node: Target::Node(1), seconds: 3600 });
@@ -150,7 +150,7 @@ pub fn connections_break_under_decisions() {
 /// A leader stalls right after it has applied a decision, and the coordinator times out before the response arrives.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn leaders_stall_at_their_commits() {
+fn leaders_stall_at_their_commits() {
     let plan = repeated(secs(4), millis(600), 11, |n| {
         let harm = [Harm::Pause, Harm::DiskStall][n as usize % 2];
         at_moment(Moment::Settled, secs(0), harm, millis(450))

@@ -20,7 +20,7 @@ fn restart(node: usize) -> Kill {
 
 /// Every node restarts with the newer build, two of them while a leader is isolated. The last node is rolled back as
 /// soon as Prophet has learned of its newer build. No node may receive a request of the newer build until all nodes run
-/// it. Seen to fail with the planted bug `use-version-early`.
+/// it.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn nodes_get_a_newer_build_one_after_the_other() {
@@ -39,7 +39,7 @@ pub fn nodes_get_a_newer_build_one_after_the_other() {
 /// is used until the administrator finishes the upgrade.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn a_held_upgrade_waits_for_the_administrator() {
+fn a_held_upgrade_waits_for_the_administrator() {
     let knobs = Knobs { clients: 3, ..on_nodes(3, fair(patient(busy(8)))) };
     let mut plan = Plan::empty(secs(40));
     for (at, node) in [(4, 0), (6, 1), (8, 2), (17, 1), (19, 1)] {

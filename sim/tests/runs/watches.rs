@@ -39,7 +39,7 @@ pub fn watches_go_on_over_splits_and_elections() {
 /// disconnected.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn watchers_learn_of_lost_history() {
+fn watchers_learn_of_lost_history() {
     let knobs = Knobs { shards: 4, history_bytes: Some(4 << 10), compact_threshold: 4, ..watched(601) };
     let plan = repeated(secs(4), millis(800), 16, |n| match n % 4 {
         0 => Fault::from(Kill { node: Target::Leader(n.into()), down: millis(300) }),
@@ -56,7 +56,7 @@ pub fn watchers_learn_of_lost_history() {
 /// therefore ahead of the changes that its node has received.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn watchers_are_ahead_of_their_nodes() {
+fn watchers_are_ahead_of_their_nodes() {
     let knobs = Knobs { shard_capacity: 64 << 20, ..on_nodes(3, merging(603)) };
     let links = Links { late: 0.3, late_by: millis(400), ..knobs.links };
     let knobs =
@@ -69,7 +69,7 @@ pub fn watchers_are_ahead_of_their_nodes() {
 
 /// A user watches a prefix, and loses the permission to read it. Aims at access control.
 #[test]
-pub fn a_watch_ends_with_the_rights_of_its_user() {
+fn a_watch_ends_with_the_rights_of_its_user() {
     let knobs = Knobs { shard_capacity: 64 << 20, ..on_nodes(3, merging(604)) };
     let knobs = Knobs { has_users: true, clients: 1, ..knobs }
         .with(Rights { changes_users: true, ..Rights::default() })

@@ -51,22 +51,21 @@ fn must_hold_beside(seed: u64, workloads: &[(Clients, u64)]) -> Report {
     report
 }
 
-/// Aims at the set's contents. Seen to fail with the planted bug `acknowledge-before-commit`.
+/// Aims at the set's contents.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_set_that_is_added_to_through_all_faults() {
     must_hold_beside(202, &[(Clients::Set, 15)]);
 }
 
-/// Aims at monotonic reads. Seen to fail with the planted bug `acknowledge-before-commit`. Stale reads are too rare
-/// here to be detected: none of 80 seeds found `read-without-quorum`, which the register workload does find.
+/// Aims at monotonic reads.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn numbers_ascend_through_all_faults() {
     must_hold_beside(305, &[(Clients::Monotonic, 150)]);
 }
 
-/// Aims at deleted values that come back. Seen to fail with the planted bug `retry-unknown-write`.
+/// Aims at deleted values that come back.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn keys_deleted_and_made_again_through_all_faults() {
@@ -82,7 +81,7 @@ fn a_number_is_added_to_through_all_faults() {
 
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn locks_and_counters_through_all_faults() {
+fn locks_and_counters_through_all_faults() {
     let mut knobs = Knobs { think_max: millis(400), ..beside(214, &[]) };
     knobs.thresholds.clear();
     knobs.set(Locks { takes_locks: true });
@@ -117,11 +116,10 @@ fn a_run_without_other_workloads_has_none_of_their_counters() {
     assert!(Clients::ALL.iter().all(|workload| report.counters.get(&format!("{workload} done")) == 0), "{report}");
 }
 
-/// Clients concurrently read and compare-and-swap the same two keys. Seen to fail with the planted bug
-/// `judge-before-proposal`.
+/// Clients concurrently read and compare-and-swap the same two keys.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn clients_race_to_replace_the_same_value() {
+fn clients_race_to_replace_the_same_value() {
     let knobs = eager(Knobs { keys: 2, shards: 1, shard_capacity: 64 << 20, ..busy(206) });
     let swap = |client: usize, n: usize| {
         let rest = millis(if n == 0 { 4000 } else { 5 });
@@ -201,13 +199,13 @@ pub fn ttls_and_retries_outlast_a_stop() {
 /// TTLs run while all processes are frozen.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn ttls_run_while_nodes_are_frozen() {
+fn ttls_run_while_nodes_are_frozen() {
     outage_after_clock_steps(244, Outage::FreezeAll);
 }
 
 /// A merge that has to wait for an election must not extend any TTL.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn a_merge_waits_for_an_election() {
+fn a_merge_waits_for_an_election() {
     outage_after_clock_steps(245, Outage::MergeInElection);
 }

@@ -14,7 +14,6 @@ use std::{
 };
 
 use matrixkv_base::{
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::KeyRange,
@@ -98,7 +97,6 @@ impl Fold {
         self.time = Some(point.time);
         self.stamp = None;
         read_point(storage, point, Some(first_piece), |item| {
-            planted!(AgeRestoredTtlsByWallClock if matches!(item, Item::Elapsed(_)), return Ok(()));
             match item {
                 Item::Position(_) => {}
                 Item::Stamp(stamp) => self.stamp = Some(stamp),

@@ -5,11 +5,11 @@
 //! When reading production code, skip these statements: the code around them is complete and correct on its own.
 //!
 //! ```text
-//! planted!(RangeDeleteRemovesNewerValues, return Some(u64::MAX));       // runs code, which may return early
-//! planted!(MergeUsesStaleClock, let time = 0);                          // replaces a binding
-//! planted!(FlushNoRemovals if new.is_none(), continue);                 // does either only under a condition
-//! planted!(FrozenWrites | FrozenShardAbsorbsNeighbour, ...);            // belongs to several bugs
-//! planted!(MergeKeepsOldNeighbour, keep next = state.right_neighbour);  // saves a value for a later `planted!`
+//! planted!(RemoveNeededVoter, return false);                        // runs code, which may return early
+//! planted!(SaveAddressesLate, let is_agreed = true);                // replaces a binding
+//! planted!(ReadWithoutQuorum if self.is_leader(), return false);    // does either only under a condition
+//! planted!(RemoveNeededVoter | RemoveHealthyVoter, ...);            // belongs to several bugs
+//! planted!(NumberResponsesByCompletion, keep count = parts.len());  // saves a value for a later `planted!`
 //! ```
 //!
 //! `keep` runs even while its bug is disabled, so its expression must have no side effects, and its name must not

@@ -10,14 +10,12 @@ use std::{
         OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use super::{Bug, UnknownBugError};
 
 thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });
-
-thread_local!(static PLANTED_AT: Cell<Duration> = const { Cell::new(Duration::ZERO) });
 
 /// Whether any thread has planted a bug. This is the fast path: a request passes dozens of `planted!` statements, and
 /// most processes plant nothing.
@@ -25,18 +23,16 @@ static IS_ANY_BUG_PLANTED: AtomicBool = AtomicBool::new(false);
 
 static PROCESS_WIDE_PLANTED_BUG: OnceLock<Bug> = OnceLock::new();
 
-/// Plants `bug` on this thread, replacing any earlier one. Call this before a simulation starts, because some bugs read
-/// the real clock or real randomness here, which the simulator would intercept.
-#[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
+/// Plants `bug` on this thread, replacing any earlier one. Call this before a simulation starts, because one bug reads
+/// real randomness here, which the simulator would intercept.
+#[allow(clippy::disallowed_types, reason = "what is forbidden elsewhere is what leaks")]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
     IS_ANY_BUG_PLANTED.fetch_or(bug.is_some(), Ordering::Relaxed);
-    match bug {
+    if bug == Some(Bug::LeakHashOrder) {
         // Make the standard library seed its hash tables now, from the host's randomness, before the simulator
         // intercepts `getrandom`. It draws that seed only once per thread.
-        Some(Bug::LeakHashOrder) => drop(RandomState::new()),
-        Some(Bug::LeakClock) => PLANTED_AT.set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()),
-        _ => {}
+        drop(RandomState::new());
     }
 }
 
@@ -61,15 +57,13 @@ fn is_planted_in_thread_or_process(bug: Bug) -> bool {
 }
 
 /// Returns a short, nondeterministic duration if one of the `Leak*` bugs is planted, and zero otherwise.
-#[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
+#[allow(clippy::disallowed_types, reason = "what is forbidden elsewhere is what leaks")]
 pub fn nondeterministic_delay() -> Duration {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     let nanos = if is_planted(Bug::LeakHashOrder) {
         (0..64).collect::<std::collections::HashSet<u64>>().into_iter().next().unwrap_or_default()
     } else if is_planted(Bug::LeakCounter) {
         COUNTER.fetch_add(1, Ordering::Relaxed)
-    } else if is_planted(Bug::LeakClock) {
-        u64::from(PLANTED_AT.get().subsec_nanos()) % 1_000_000
     } else {
         0
     };

@@ -12,7 +12,6 @@ use super::{
 use crate::{
     Rejection,
     config::ClusterSettings,
-    planted,
     types::{KeyRange, ShardId, ShardRoute, StoreId, abbreviate_key},
     wire::{
         DiskReport, Health, HotKey, LeaderlessReplica, LongHeldLock, Problem, ProblemCode, SelfReportedCondition,
@@ -79,9 +78,6 @@ impl Diagnosis {
             healthy[..before].last().is_some_and(|healthy| healthy.covers(range))
         };
         let shards = self.poll.shards();
-        planted!(HealthCheckMissesSplitShards, let shards = {
-            shards.into_iter().filter(|(shard, _)| self.shards.contains_key(shard)).collect()
-        });
         self.shards.retain(|_, observed| is_healthy(observed));
         self.shards.extend(shards.into_iter().filter(|(_, later)| !was_healthy(&later.shard.range)));
     }

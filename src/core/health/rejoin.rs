@@ -3,7 +3,6 @@
 
 use super::{Diagnosis, MemberPollStatus, ProphetLeaderStatus, shards::ObservedShard};
 use crate::{
-    planted,
     types::{KeyRange, StoreId},
     wire::{HealthReport, SelfReportedCondition, StoreInfo, StoreState},
 };
@@ -72,7 +71,6 @@ impl Diagnosis {
             !self.poll.has_responded(store) && self.poll.stores.get(&store).is_some_and(|(info, _)| is_same_node(info))
         };
         let has_previous_store = observed.shard.voters().any(|peer| is_previous_store(peer.store));
-        planted!(ReadyBeforeReplicasAreRebuilt, let has_previous_store = false);
         let voters = observed.shard.voters().count();
         if has_previous_store {
             return Some("still counts on its earlier data folder");

@@ -286,10 +286,7 @@ impl Prophet {
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
         let mut operators = std::mem::take(&mut self.leader_state.view_mut().operators);
         let catch_up_timeout = CATCH_UP_TIMEOUT.max(self.heartbeat_save_interval());
-        let is_alive = |store| {
-            planted!(WaitForSilentStore, return true);
-            self.leader_state.view().is_alive(store, self.now)
-        };
+        let is_alive = |store| self.leader_state.view().is_alive(store, self.now);
         let cluster = self.scheduling_view();
         operators.expire(self.now, catch_up_timeout, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
@@ -348,18 +345,18 @@ impl Prophet {
         let successors = self.successors_by_replaced_store();
         successors.iter().for_each(|(old, new)| self.retire_replaced_store(*old, *new));
         let Some(meta) = self.cluster_metadata() else { return };
-        let transitions = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
-            let silence = self.leader_state.view().time_since_heartbeat(store.id, self.now);
-            let is_down = silence > self.store_down_timeout(meta, store);
-            planted!(MarkDownFromSavedHeartbeat if !self.leader_state.view().stores.contains_key(&store.id), let is_down = true);
-            match store.state {
-                StoreState::Up if is_down => Some((store.id, StoreState::Down, silence)),
-                StoreState::Down if self.leader_state.view().stores.contains_key(&store.id) && !is_down => {
-                    Some((store.id, StoreState::Up, silence))
+        let transitions =
+            meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
+                let silence = self.leader_state.view().time_since_heartbeat(store.id, self.now);
+                let is_down = silence > self.store_down_timeout(meta, store);
+                match store.state {
+                    StoreState::Up if is_down => Some((store.id, StoreState::Down, silence)),
+                    StoreState::Down if self.leader_state.view().stores.contains_key(&store.id) && !is_down => {
+                        Some((store.id, StoreState::Up, silence))
+                    }
+                    _ => None,
                 }
-                _ => None,
-            }
-        });
+            });
         for (store, state, silence) in transitions.collect::<Vec<_>>() {
             probe!(Prophet, state == StoreState::Up, "a store that was down is back");
             if self.propose(PendingRequest::InternalProposal, &Command::SetStoreState { store, state }) {

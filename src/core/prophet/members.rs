@@ -12,7 +12,7 @@ use super::{
     meta::{Command, outdated_build_error},
 };
 use crate::{
-    Rejection, planted,
+    Rejection,
     types::ReplicaId,
     wire::{JoinReply, JoinRequest, MemberInfo},
 };
@@ -69,7 +69,6 @@ impl Prophet {
         }
         let members = meta.members();
         if let Some(known) = members.iter().find(|known| known.name == member.name) {
-            planted!(ReviveMember, return Some(self.joined_reply(self.cluster_metadata()?, known.id)));
             return Some(self.replace_lost_member(known, &member.peer_address));
         }
         if let Some(known) = members.iter().find(|known| known.peer_address == member.peer_address) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::{Command, PendingRequest, Prophet, cluster::Cluster};
 use crate::{
-    Rejection, planted,
+    Rejection,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{DecisionKind, PeerRole, Shard, ShardId, StoreId},
@@ -28,9 +28,7 @@ type MergedAwayShard = (ShardId, Vec<u8>);
 /// Whether the descriptor `newer` proves that `older` was merged away.
 fn has_absorbed(newer: &Shard, older: &Shard) -> bool {
     let is_newer = newer.epoch.version > older.epoch.version;
-    planted!(ForgetShardInsideOlderShard, let is_newer = true);
     let is_within = newer.range.contains(&older.range.start);
-    planted!(ForgetOverlappedShards, let is_within = is_within || newer.range.overlaps(&older.range));
     newer.id != older.id && is_newer && is_within
 }
 
@@ -40,10 +38,6 @@ impl Prophet {
         let Some(meta) = self.cluster_metadata() else { return Vec::new() };
         let merged = |other: &Shard| has_absorbed(shard, other).then(|| (other.id, other.range.start.clone()));
         let within = meta.shards_starting_in(&shard.range);
-        planted!(
-            ForgetOverlappedShards,
-            return within.chain(meta.shard_before(&shard.range.start)).filter_map(merged).collect()
-        );
         within.filter_map(merged).collect()
     }
 
@@ -217,14 +211,12 @@ impl Prophet {
         // Never merge away a boundary from `initial_split_keys`. Prophet must check that itself, because shards created
         // by an older build do not record that their boundary must be kept.
         let is_initial = meta.is_initial_shard(known, &self.config.initial_split_keys);
-        planted!(MergePinned, let is_initial = false);
         if requested_merges.len() >= MERGING_SHARDS_MAX.get() || settings.merge_after.is_zero() || is_initial {
             return None;
         }
         let (left, right) = self.merge_pair_heartbeats(known).ok()?;
         let is_free = |shard: ShardId| {
             let idle_time = self.leader_state.view().request_rates.time_since_busy(shard, self.now);
-            planted!(MergeBusy, let idle_time = Duration::MAX);
             !requested_merges.contains_key(&shard) && idle_time >= settings.merge_after.max(timeout)
         };
         let fits = right.size_bytes == 0 || left.size_bytes + right.size_bytes <= settings.shard_capacity / 2;

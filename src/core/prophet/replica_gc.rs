@@ -68,7 +68,6 @@ impl Prophet {
                 return None;
             }
             let dropped = self.cluster_metadata()?.start_key_of_dropped_shard(shard);
-            planted!(SkipMergedShardRemoval, let dropped = None);
             if let Some(start) = dropped {
                 probe!(Prophet, "a replica of a merged shard asks Prophet");
                 let replica = if replica.is_none() { self.last_allocated_id()? } else { replica };
@@ -78,9 +77,6 @@ impl Prophet {
             if replica.is_none() {
                 return self.removal_notice_for_unidentified_replica(store?, led?);
             }
-            planted!(DestroyIfUnknownToProphet if led.is_none() && !self.cluster_metadata()?.shards().contains_key(&shard), {
-                return Some(ReplicaRemovalNotice { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
-            });
             let known = led.or_else(|| self.cluster_metadata()?.shards().get(&shard))?;
             let is_removed = known.peer(replica).is_none()
                 && known.epoch.conf_ver > conf_ver

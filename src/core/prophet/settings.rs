@@ -12,7 +12,6 @@ use std::time::Duration;
 use super::{Command, MetaMachine, PendingRequest, Prophet, ReplyTicket};
 use crate::{
     config::HEARTBEATS_PER_DOWN_TIME_MIN,
-    planted,
     types::StoreId,
     wire::{ProphetReply, StoreInfo, StoreState},
 };
@@ -67,7 +66,6 @@ impl Prophet {
             .stores
             .get(&store.id)
             .map_or(store.heartbeat_interval(), |report| report.info.heartbeat_interval());
-        planted!(IgnoreReportedHeartbeatInterval, let announced_interval = self.store_heartbeat_interval());
         meta.settings().max_store_down_time.max(announced_interval.saturating_mul(HEARTBEATS_PER_DOWN_TIME_MIN))
     }
 

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{MemberExitReason, OutgoingMessage, Prophet, ReplyTicket, requests::STORES_MAX};
 use crate::{
     engine::{Batch, EngineError, View},
-    log, planted,
+    log,
     probe::probe,
     raft::Group,
     types::{Instant, NodeToken, ShardId, StoreId},
@@ -192,7 +192,6 @@ impl Prophet {
             SoleMemberRecovery::Recovering(ticket, knowledge) => {
                 // The member has no metadata entry if the log that it has just applied contained its own removal.
                 let Some(own) = self.own_member_info() else { return Ok(()) };
-                planted!(RecoverAlone, let knowledge = Box::<KnownClusterMetadata>::default());
                 machine.merge_cluster_knowledge(*knowledge, batch)?;
                 (MemberInfo { voter: true, ..own }, Some(ticket))
             }

@@ -13,7 +13,6 @@ use super::{
     slow_detector::SlowStoreDetector,
 };
 use crate::{
-    planted,
     threshold::{Threshold, threshold},
     types::{Instant, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{LeaderlessReplica, ShardHeartbeat, StoreHeartbeat, StoreInfo},
@@ -242,11 +241,6 @@ impl ClusterView {
         }
         self.update_store_loads(&heartbeat, u64::wrapping_add);
         if let Some(before) = self.shards.insert(id, heartbeat) {
-            planted!(CountLoadOfRemovedReplica, let before = {
-                let mut before = before;
-                before.route.shard.peers.retain(|peer| self.shards[&id].route.shard.peer(peer.replica).is_some());
-                before
-            });
             self.update_store_loads(&before, u64::wrapping_sub);
         }
         true

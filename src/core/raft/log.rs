@@ -153,7 +153,6 @@ impl Log {
         for index in self.truncated_index + 1..=self.last_entry_index() {
             batch.delete(Table::Log, log_key(self.shard, index));
         }
-        planted!(LeaveHardState, return);
         batch.delete(Table::Hard, group_key(self.shard));
     }
 

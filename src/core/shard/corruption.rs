@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::{KvMachine, Row, RowHeader, ShardStats, VersionedValue, kv::RowSummary};
 use crate::{
     engine::{Batch, CorruptValue, EngineError, Table, View, row_hash},
-    log, planted,
+    log,
     types::{KeyRange, RowChangeCause, abbreviate_key},
 };
 
@@ -15,7 +15,6 @@ impl KvMachine {
     /// store may not have collected them yet. `is_repeated` means that the commands that are rolled back will be
     /// applied again.
     pub(super) fn roll_back_to(&mut self, earlier: KvMachine, is_repeated: bool) {
-        planted!(KeepHalfAnEntry, return);
         let mut watch_events = std::mem::take(&mut self.watch_events);
         watch_events.retain(|changed| changed.revision <= earlier.revision);
         let undone = std::mem::replace(self, KvMachine { watch_events, ..earlier.clear_recent_history() });

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use super::{KvMachine, Reply, Row, RowHeader, kv::RowSummary, range_state::RangeTombstone};
 use crate::{
     engine::{Batch, EngineError, RowPreview, Table},
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, RowChangeCause},
@@ -38,7 +37,6 @@ impl KvMachine {
             .iter()
             .rev()
             .find(|tombstone| tombstone.range.contains(key))?;
-        planted!(RangeDeleteRemovesNewerValues, return Some(u64::MAX));
         Some(tombstone.revision)
     }
 
@@ -57,7 +55,6 @@ impl KvMachine {
     /// Removes the value of `key` if a range tombstone hides it. Commands call this before they read a row.
     #[inline]
     pub(super) fn remove_if_range_deleted(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
-        planted!(WriteOverDeleted, return Ok(()));
         if self.tombstone_revision(key).is_none() {
             return Ok(());
         }

@@ -44,7 +44,6 @@ impl KvMachine {
     /// is frozen for a merge is not, because its left neighbour may already have taken over and changed its keys.
     #[inline]
     pub(crate) fn is_serving(&self) -> bool {
-        planted!(FrozenReads, return true);
         !self.is_frozen()
     }
 }
@@ -108,7 +107,6 @@ impl<'a> ShardView<'a> {
     /// the snapshot's rows, so any view that contains some of those rows contains the record too.
     #[inline]
     fn is_installing_snapshot(&self) -> Result<bool, EngineError> {
-        planted!(ReadDuringInstall, return Ok(false));
         if let Some(is_installing) = self.is_installing_snapshot.get() {
             return Ok(*is_installing);
         }
@@ -144,13 +142,6 @@ impl<'a> ShardView<'a> {
     /// Reads the row of `key`, if the shard serves that key in this view.
     #[inline]
     pub(crate) fn row(&self, key: &[u8]) -> Result<Result<ReadCheckedRow, KeyNotOwned>, EngineError> {
-        planted!(DropRangeCheck | ReadAcrossSplit, {
-            let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default();
-            return Ok(Ok(match self.applied_index_and_machine()? {
-                Some((_, machine)) if machine.is_serving() => ReadCheckedRow::new(machine, key, row),
-                _ => ReadCheckedRow { row, tombstone_revision: 0, last_applied_timestamp: 0 },
-            }));
-        });
         let Some(machine) = self.machine_if_serving(key)? else {
             probe!(Ttls, "a split takes a key away while its read waits");
             return Ok(Err(KeyNotOwned));
@@ -401,7 +392,6 @@ impl ReadCheckedRow {
     #[inline]
     fn new(machine: &KvMachine, key: &[u8], mut row: Row) -> ReadCheckedRow {
         let deleted_at = machine.range_deletion_revision(key, &row);
-        planted!(ReadDeleted, let deleted_at = None);
         if deleted_at.is_some() {
             row.content = None;
         }
@@ -445,7 +435,6 @@ impl ReadCheckedRow {
             };
         };
         let may_write = lock.reserved_version.is_some();
-        planted!(ReadIgnoresLock, let may_write = false);
         // A lock that was taken before the read began blocks the read, since its transaction may already have been
         // acknowledged. A later lock does not. The lock must be a later one if the read has already waited for another
         // transaction's lock on this key.
@@ -488,7 +477,6 @@ impl ReadCheckedRow {
     ) -> ObservedKey {
         let is_overdue = self.expiry_if_before(expiry_cutoff).is_some();
         let may_be_stale = is_overdue || self.row.write_lock().is_some();
-        planted!(ReadOnlyTxnIgnoresLocks, let may_be_stale = is_overdue);
         ObservedKey {
             found_value: self.row.content.as_ref().map(|content| content.to_read_result(time, needs_value)),
             expires_at_ms: self.row.absolute_expiry_unix_millis(),

@@ -222,7 +222,6 @@ impl KvMachine {
 
     /// Returns an upper bound for the revision at which `key` was last removed.
     pub(super) fn last_removal_revision(&self, key: &[u8]) -> u64 {
-        planted!(MissCreateAndDeleteBetweenReads, return 0);
         self.recent_key_removals.last_removal_revision(key)
     }
 
@@ -295,8 +294,6 @@ impl KvMachine {
     /// the shard is not frozen.
     pub(super) fn accepts_write(&self, epoch_version: u64, key: &[u8]) -> bool {
         let is_current = epoch_version == self.shard.epoch.version && self.shard.range.contains(key);
-        planted!(DropEpochCheck, let is_current = true);
-        planted!(FrozenWrites, return is_current);
         is_current && !self.is_frozen()
     }
 
@@ -397,7 +394,6 @@ impl KvMachine {
             None => ChangeKind::Delete,
         };
         self.watch_events.push(ChangeEvent { revision: self.revision, key: Bytes::copy_from_slice(key), kind });
-        planted!(SilentExpiry, self.watch_events.pop_if(|changed| matches!(changed.kind, ChangeKind::Expire)));
     }
 
     /// Applies `change` to the shard stats, and also to those of a prepared split if `key` is in its left half.
@@ -405,7 +401,6 @@ impl KvMachine {
         self.stats = change(self.stats);
         let Some(prepared_split) = &mut self.prepared_split else { return };
         let is_left = key < &prepared_split.key[..];
-        planted!(CountSplitKey, let is_left = key <= &prepared_split.key[..]);
         probe!(SplitsAndMerges, is_left, "a key left of a prepared split is written");
         probe!(SplitsAndMerges, key == &prepared_split.key[..], "the key of a prepared split is written");
         if is_left {

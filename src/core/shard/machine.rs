@@ -8,7 +8,6 @@ use super::{ApplySideEffect, Command, KvMachine, Reply, ShardStats, encoding};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     migrate::format6,
-    planted,
     raft::{CommandRowAccess, Machine, MemberChange},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange, Shard},
     wire::{Edit, When, Write, WriteReplyDetail, decode, encode},
@@ -71,7 +70,6 @@ impl Machine for KvMachine {
         }
         let Command::AbsorbRightNeighbour { right, .. } = decode(command).ok()? else { return None };
         let right = KvMachine::decode(&right.encoded_state_machine).ok()?.shard;
-        planted!(NoOpMergeDestroysReplicas, return Some(right));
         self.can_absorb_right_neighbour(&right).then_some(right)
     }
 

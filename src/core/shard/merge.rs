@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError},
-    planted,
     probe::probe,
     types::{Epoch, RowChangeCause, Shard},
     wire::{FrozenShard, RangeReply},
@@ -38,7 +37,6 @@ impl KvMachine {
     /// measured them, because the merge must carry all of them in one log entry.
     pub(super) fn freeze(&mut self, epoch_version: u64, stats: ShardStats) -> Reply {
         let is_same = stats == self.stats;
-        planted!(FreezeAnyRows, let is_same = true);
         if epoch_version != self.shard.epoch.version || !is_same || self.has_deleted_ranges() {
             return Reply::StaleEpoch(self.shard.clone());
         }
@@ -55,7 +53,6 @@ impl KvMachine {
         // was merged into this shard, and the same keys were later split off again.
         let is_split_again = self.shard.range.end == right.range.start
             && self.merge_and_tombstone_state.as_ref().is_some_and(|state| state.right_neighbour > right.id);
-        planted!(RepeatMergeAfterSplit, let is_split_again = false);
         self.shard.epoch.version > right.epoch.version
             && (self.shard.range.contains(&right.range.start) || is_split_again)
     }
@@ -70,7 +67,6 @@ impl KvMachine {
     /// Returns whether an `Absorb` command would merge `right` into this shard in the current state.
     pub(super) fn can_absorb_right_neighbour(&self, right: &Shard) -> bool {
         let is_frozen = self.is_frozen();
-        planted!(FrozenShardAbsorbsNeighbour, let is_frozen = false);
         let is_next = self.shard.range.end == right.range.start && !right.range.start.is_empty();
         is_next && !is_frozen && !self.has_absorbed(right)
     }
@@ -96,28 +92,21 @@ impl KvMachine {
             right.shard_time_millis > 0 && !frozen.rows.is_empty(),
             "a shard with rows and a time is merged"
         );
-        planted!(MergeUsesStaleClock, let time = 0);
         self.advance_time(time);
         let own = self.shard.epoch;
         let other = right.shard.epoch;
         self.shard.epoch =
             Epoch { conf_ver: own.conf_ver.max(other.conf_ver), version: own.version.max(other.version) + 1 };
-        planted!(MergeLowVersion, self.shard.epoch.version = own.version + 1);
         self.shard.range.end.clone_from(&right.shard.range.end);
-        planted!(MergeLosesRevision | MergeForgetsAbortedTxns, keep before = (self.revision, self.fenced_txn_number_max));
         self.revision = self.revision.max(right.revision);
         self.fenced_txn_number_max = self.fenced_txn_number_max.max(right.fenced_txn_number_max);
-        planted!(MergeLosesRevision, self.revision = before.0);
-        planted!(MergeForgetsAbortedTxns, self.fenced_txn_number_max = before.1);
         (self.recent_key_removals, self.prepared_split) =
             (RecentKeyRemovals::starting_after_revision(self.revision), None);
         self.recent_commits.mark_untracked_up_to(right.revision);
         let state = self.merge_and_tombstone_state_mut();
         state.has_unconfirmed_merge = true;
-        planted!(MergeKeepsOldNeighbour, keep next = state.right_neighbour);
         state.right_neighbour =
             right.merge_and_tombstone_state.as_ref().map(|state| state.right_neighbour).unwrap_or_default();
-        planted!(MergeKeepsOldNeighbour, state.right_neighbour = next);
         self.stats = self.stats.plus(right.stats);
         self.absorb_clock(&right);
         let old_service_time = right.time_excluding_outages();
@@ -143,7 +132,6 @@ impl KvMachine {
                 *expiry = expiry.saturating_add(self.shard_time_millis).saturating_sub(right.shard_time_millis);
             }
             row.recent_writes.map_expiries(|until| until.saturating_add(service_time).saturating_sub(old_service_time));
-            planted!(MergeKeepsExpiries, let row = Row::decode(&bytes)?);
             self.replace_row(key, before, &row, RowChangeCause::Merge, batch);
         }
         self.events.push(ApplySideEffect::AbsorbedRightNeighbour {
@@ -156,7 +144,6 @@ impl KvMachine {
 
     /// Applies `ConfirmMerge`: records that all members have applied the merge that produced `epoch_version`.
     pub(super) fn confirm_merge(&mut self, epoch_version: u64) -> Reply {
-        planted!(ReuseMergeConfirmation, let epoch_version = self.shard.epoch.version);
         if epoch_version == self.shard.epoch.version {
             self.merge_and_tombstone_state_mut().has_unconfirmed_merge = false;
         }

@@ -143,9 +143,6 @@ pub(crate) fn scan(
     let page = read_linearizable_page(shard, range, order, limits, bounds, detail, convert)?;
     let revision = machine.map(|machine| machine.revision);
     Ok(page.map(|(page, lock)| {
-        planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
-            ScannedPage { next_page_start: page.next_page_start.filter(|next| *next != page.shard_end_key), ..page }
-        });
         let ScannedPage { rows, next_page_start: next, shard_end_key: end } = page;
         if order == Order::Descending && range.extends_past(&end) {
             return OpResult::Range(RangeReply::ContinueAt(end));
@@ -173,7 +170,6 @@ pub(crate) fn list_for_watch(
 ) -> Result<Result<RangeReply, ReadBlocker>, EngineError> {
     let Some(machine) = shard.machine_if_serving(&range.start)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     let revision = machine.revision;
-    planted!(WatchListingReportsLaterRevision, let revision = revision + 1);
     let listed = |rows, next: Option<Bytes>| RangeReply::ListedRows {
         rows,
         next: next.filter(|next| range.contains(next)),

@@ -98,7 +98,6 @@ impl RecentWrites {
 
     /// Returns whether a different request with the same `Idempotency-Key` as `id` is still retained at `time`.
     pub fn has_idempotency_key_conflict(&self, id: WriteId, time: u64) -> bool {
-        planted!(AcceptChangedRetry, return false);
         self.unexpired(time)
             .any(|entry| matches!(entry.write, RecentWrite::IdAndResult(known, _) if known.conflicts_with(id)))
     }

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use super::{KvMachine, Reply, recent_writes::RecentWrites, replays, sessions};
 use crate::{
     engine::{Batch, EngineError, View},
-    planted,
     probe::probe,
     types::ShardId,
     wire::{ConditionalWriteResult, StoredTxnResults, WriteId},
@@ -62,7 +61,6 @@ impl KvMachine {
                 batch,
             )?;
         }
-        planted!(ForgetResults, let txn_results = None);
         if let Some(hash) = acknowledged {
             self.stored_results_summary.remove_acknowledged_results(shard, hash, id, batch)?;
         }

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use super::recent_writes::RecentWrites;
 use crate::{
     engine::EngineError,
-    planted,
     wire::{CodecError, FoundValue, KeysToUnlock, LockOwner, Value, encoded_size_bytes},
 };
 
@@ -105,7 +104,6 @@ impl Row {
                 &(&self.lock, self.absolute_expiry_unix_millis()),
             ));
         }
-        planted!(ForgetIdsOfDeleted if self.content.is_none(), return None);
         if self.content.is_none() && self.recent_writes.is_empty() {
             return None;
         }

@@ -42,10 +42,8 @@ impl KvMachine {
         (packed_sessions, packed_txn_results): (SessionTable, StoredTxnResultsTable),
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
-        planted!(DropEpochCheck, let is_stale = false);
         let is_prepared = self.prepared_split.as_ref().is_some_and(|prepared| prepared.new_shard_id == shard);
         let is_merging = self.is_frozen() || self.has_unconfirmed_merge();
-        planted!(SplitBeforeMergeIsConfirmed, let is_merging = self.is_frozen());
         if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
@@ -75,7 +73,6 @@ impl KvMachine {
         }
         .clear_recent_history();
         planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.clear_recent_history());
-        planted!(SplitForgetsAbortedTxns, right.fenced_txn_number_max = 0);
         self.stats = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
@@ -85,12 +82,7 @@ impl KvMachine {
                 right_neighbour: shard,
                 ..state.for_subrange(&self.shard.range)
             }));
-            planted!(
-                SplitKeepsOldNeighbour,
-                self.merge_and_tombstone_state_mut().right_neighbour = state.right_neighbour
-            );
             let inherited = state.for_subrange(&right.shard.range);
-            planted!(SplitLosesRangeTombstones, let inherited = MergeAndTombstoneState::default());
             right.merge_and_tombstone_state =
                 Some(Box::new(MergeAndTombstoneState { right_neighbour: state.right_neighbour, ..inherited }));
         }

@@ -21,7 +21,6 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError},
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::RowChangeCause,
@@ -198,7 +197,6 @@ impl TxnApplier<'_> {
                 key_use.needs_value || id.is_some_and(|(id, id_key)| id_key == key && id.is_stored_in_key_row()),
             )?;
             let locked = loaded.reply_if_locked();
-            planted!(TxnIgnoresOtherLocks, let locked = None);
             if let Some(locked) = locked {
                 return Ok(Err(locked));
             }
@@ -345,7 +343,6 @@ impl TxnApplier<'_> {
     /// a node that found and resolved its other locks.
     fn may_have_been_aborted(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.fenced_txn_number_max;
-        planted!(RelockAbortedTxn, let is_fenced = false);
         probe!(Transactions, is_fenced, "an anchor is refused by the fence of its shard");
         is_fenced
     }
@@ -389,7 +386,6 @@ impl TxnApplier<'_> {
         let mut observed = Vec::with_capacity(rows.len());
         for (loaded, (_, key_use)) in rows.iter_mut().zip(&keys) {
             let must_lock = loaded.row.lock.is_none();
-            planted!(SkipReadLocks if !key_use.may_write && *loaded.key != owner.primary, let must_lock = false);
             if must_lock {
                 let lock = RowLock {
                     owner: owner.clone(),
@@ -413,7 +409,6 @@ impl TxnApplier<'_> {
     fn commit_at_primary(&mut self, owner: LockOwner, keys_to_unlock: KeysToUnlock) -> Result<TxnReply, EngineError> {
         let mut primary = self.load_row(&owner.primary, true)?;
         let is_locked = primary.is_locked_by(owner.id);
-        planted!(CommitWithoutPrimaryLock, let is_locked = true);
         if !is_locked {
             probe!(Transactions, "a decision finds no anchor");
             return Ok(TxnReply::NoPrimaryLock);
@@ -476,7 +471,6 @@ impl TxnApplier<'_> {
             let ((id, key_change), loaded) = (txn_and_change(rest), self.load_row(key, true)?);
             let Some(lock) = loaded.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
             let reserved = key_change.filter(|key_change| lock.reserved_version == Some(key_change.reserved_version));
-            planted!(ApplyWriteOverAnyLockVersion, let reserved = key_change);
             if let Some(CommittedKeyChange { retry_record, .. }) = reserved
                 && let Some((id, is_applied)) = retry_record.id_and_branch_taken()
             {

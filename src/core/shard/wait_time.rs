@@ -4,7 +4,6 @@ use std::{sync::Arc, time::Duration};
 
 use super::KvMachine;
 use crate::{
-    planted,
     raft::Machine,
     wire::{Op, RangeOp},
 };
@@ -17,7 +16,6 @@ use crate::{
 #[inline]
 pub fn deduct_wait_from_ttls(op: &mut Op, waited: Duration) {
     let millis = waited.as_millis() as u64;
-    planted!(TtlsIgnoreQueueTime, let millis = 0);
     if millis == 0 {
         return;
     }

@@ -7,7 +7,6 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError},
-    planted,
     probe::probe,
     types::RowChangeCause,
     wire::{ConditionalWriteResult, Edit, OpError, Ttl, When, Write, WriteId, WriteReplyDetail, WriteResult},
@@ -31,13 +30,10 @@ impl KvMachine {
         self.advance_time(shard_time_millis);
         let (Row { content: old, recent_writes: mut writes, lock, absolute_expiry }, stats) =
             self.load_row(&key, needs_value, batch)?;
-        planted!(WriteOverLock, keep ignored = lock.clone());
-        planted!(WriteOverLock, let lock = None);
         if let Some(lock) = &lock {
             probe!(Writes, "a write is applied to a held key");
             return Ok(Reply::Locked(key, lock.owner.clone()));
         }
-        planted!(WriteOverLock, let lock = ignored);
         writes.remove_expired(self.time_excluding_outages());
         match self.find_earlier_attempt(&key, id, &writes, batch)? {
             Ok(None) => {}
@@ -139,7 +135,6 @@ impl KvMachine {
                 before = self.load_row(&key, true, batch)?.0;
             }
             let is_locked = before.lock.is_some();
-            planted!(ExpireLockedKey, let is_locked = false);
             // Do not remove an expired key while a transaction has locked it. When the lock is released, the leader is
             // told the key's expiry time again, and retries the removal.
             if is_locked {
@@ -155,7 +150,6 @@ impl KvMachine {
                 .as_ref()
                 .and_then(|content| content.expiry)
                 .is_some_and(|expiry| expiry < self.shard_time_millis);
-            planted!(ExpireNewer, let is_expired = true);
             probe!(Writes, is_expired, "a key expires");
             probe!(
                 Writes,

@@ -13,7 +13,6 @@ use super::{
     lifecycle::replica::{Replicas, ShardIdlePeriod},
 };
 use crate::{
-    planted,
     types::{Instant, Rng, ShardId},
     wire::{FrozenShard, Op, RangeOp, StoreActivityReport, TxnOp},
 };
@@ -134,7 +133,6 @@ impl LoadMeter {
                 replica.idle_period.filter(|period| period.last_seen_stats.is_none_or(|before| before == stats));
             let idle_since = unchanged.map_or(cx.now, |period| period.idle_since);
             let is_pinned = machine.is_start_boundary_pinned();
-            planted!(MergePinned, let is_pinned = false);
             let is_unmergeable = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
             if replica.is_leader()
                 && !is_unmergeable

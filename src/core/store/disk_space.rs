@@ -315,7 +315,6 @@ impl Store {
         // need up to a quarter, and without a margin, a few more writes would leave too little space to ever flush
         // again.
         let kept = self.disk_state.space.bytes_needed_for_flush.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
-        planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
         planted!(OverestimateFlushSpace, let kept = reserve / 4);
         let frees = new < own && self.disk_state.space.available_bytes >= kept + needed;
         probe!(DiskSpace, frees, "a follower on a full disk takes a snapshot that frees space");

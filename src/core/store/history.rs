@@ -16,7 +16,6 @@ use bytes::Bytes;
 
 use crate::{
     invariant::invariant,
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Shard, ShardId},
@@ -74,7 +73,6 @@ fn without_value(change: &ChangeEvent) -> ChangeEvent {
 impl KeyChangeHistory {
     /// Creates an empty history for a replica whose rows are at `revision`.
     fn new(revision: u64) -> KeyChangeHistory {
-        planted!(TrustEmptyWatchHistory, let revision = 0);
         KeyChangeHistory {
             changes: VecDeque::new(),
             complete_after_revision: revision,
@@ -165,7 +163,6 @@ impl KeyChangeHistory {
     /// history is complete only after that change's revision.
     pub fn evict_up_to(&mut self, revision: u64) {
         while let Some(change) = self.changes.pop_front_if(|change| change.revision <= revision) {
-            planted!(TrustTrimmedWatchHistory, continue);
             let raise = |floor: &mut u64| *floor = change.revision.max(*floor);
             raise(self.complete_after_revision_mut(&change.key));
             if let ChangeKind::DeleteRange(_) = change.kind {
@@ -201,7 +198,6 @@ impl KeyChangeHistory {
         let changes = std::mem::take(&mut self.changes);
         self.changes = changes.iter().filter_map(|change| change.within(kept)).collect();
         let Shard { id: right, range, .. } = right?;
-        planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes = changes.iter().filter_map(|change| change.within(range)).collect();
         let mut history =
             KeyChangeHistory { changes, complete_after_revision: floor, merged_ranges_complete_after: floors };
@@ -213,12 +209,10 @@ impl KeyChangeHistory {
     }
 
     fn record_shard_merge(&mut self, start: &[u8], revision: u64) {
-        planted!(MergeDiscardsWatchHistory, self.complete_after_revision = self.complete_after_revision.max(revision));
         if self.merged_ranges_complete_after.len() == HISTORY_RANGES_MAX.get() {
             self.complete_after_revision =
                 self.complete_after_revision.max(self.merged_ranges_complete_after.remove(0).1);
         }
-        planted!(TrustWatchHistoryAfterMerge, let revision = 0);
         self.merged_ranges_complete_after.push((start.to_vec(), revision));
     }
 
@@ -256,7 +250,6 @@ impl ChangeHistories {
     /// Discards the replica's key change histories and starts empty ones at `revision`, after a raft snapshot was
     /// installed.
     pub fn reset(&mut self, revision: u64, is_backup_active: bool) {
-        planted!(SnapshotKeepsWatchHistory, return self.init_at_revision(revision, is_backup_active));
         *self = ChangeHistories::default();
         self.init_at_revision(revision, is_backup_active);
     }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{Send, Store};
 use crate::{
-    log, planted,
+    log,
     raft::Group,
     shard::KvMachine,
     types::{ClusterVersion, ShardId, StoreId},
@@ -43,9 +43,6 @@ impl PeerStoreLiveness {
     /// Returns each peer store, and whether messages from it are arriving. A new peer is omitted until it has either
     /// sent a message or timed out.
     pub fn reachability(&self) -> Vec<(StoreId, bool)> {
-        planted!(TrustUntriedLink, {
-            return self.stores_sharing_a_shard().map(|store| (store, !self.silent_stores.contains(&store))).collect();
-        });
         let known = self
             .stores_sharing_a_shard
             .iter()

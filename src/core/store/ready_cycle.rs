@@ -13,7 +13,6 @@ use super::{
 use crate::{
     engine::{Batch, EngineError, ReadBlockingMode, View},
     invariant::invariant,
-    planted,
     probe::probe,
     raft::{Group, GroupReady, OutgoingRaftMessage},
     shard::{ApplySideEffect, KvMachine, Reply, ShardView},
@@ -129,7 +128,6 @@ impl Store {
                 });
             }
             Input::RetryLeaderTransfers => {
-                planted!(KeepLeaderships, return);
                 self.with_each_active_group(|group| group.transfer_leadership_for_shutdown());
             }
         }
@@ -312,7 +310,6 @@ impl Store {
         while self.may_read_pinned_page()
             && let Some((export, pinned)) = self.jobs.exports.next_export_awaiting_page()
         {
-            planted!(ExportFromNewest, let pinned = view.clone());
             let page = self.jobs.exports.begin_page_read(export, pinned, &self.replicas, &self.cx);
             self.read_and_send_page(page.shard(), || ReadOutput::ExportPage(page.read()))?;
         }

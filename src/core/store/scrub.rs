@@ -9,7 +9,6 @@ use std::collections::VecDeque;
 use super::{keyspace::garbage::GarbageRanges, lifecycle::replica::SnapshotInstallRecord};
 use crate::{
     engine::{EngineError, Table, View, group_key, shard_of},
-    planted,
     probe::probe,
     raft::ApplyState,
     shard::{KvMachine, ShardStats},
@@ -226,7 +225,6 @@ impl Scrub {
             replica = ahead.next();
             self.remaining_replicas = ahead.map(|replica| replica.shard).collect();
         }
-        planted!(ScrubSkipsLastShard, let replica = replica.filter(|replica| !replica.shard.range.end.is_empty()));
         let Some(replica) = replica else {
             self.next_key = None;
             return Ok(None);

@@ -369,7 +369,6 @@ impl Repairer {
     }
 
     async fn repair(&self, value: &CorruptValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
-        planted!(NeverRepair, return Ok(false));
         let engine = self.context.engine.clone();
         let corrupt = value.clone();
         let is_repaired = self.context.env.offload(move || engine.repair(&corrupt, copy)).await?;
@@ -425,7 +424,6 @@ fn repair_state_from_replies(replies: &[Option<DiskReply>], own: u64) -> RepairS
     let has_none =
         |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::CopyIsCorrupt | DiskReply::NoRowCopy { .. }));
     let is_lost = replies.iter().all(has_none);
-    planted!(LoseValueOnSilence, let is_lost = is_lost || replies.contains(&None));
     if replies.iter().flatten().any(is_ahead) {
         RepairState::Superseded
     } else if is_lost {

@@ -7,7 +7,7 @@ use std::{
 
 use matrixkv_base::{
     config::Config,
-    log, planted,
+    log,
     types::{ClusterId, ClusterVersion, DataDirVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
     wire::{ClusterPolicy, decode, encode},
 };
@@ -210,7 +210,6 @@ impl DataDir {
 
     /// Returns the cluster's users as last received from Prophet, or `None` if this node has never received them.
     pub fn known_users(&self) -> Option<Vec<User>> {
-        planted!(ForgetUsers, return Some(Vec::new()));
         self.users.clone()
     }
 

@@ -6,10 +6,7 @@
 use std::{collections::VecDeque, future::pending, path::Path};
 
 use futures_util::future::BoxFuture;
-use matrixkv_base::{
-    planted,
-    types::{Instant, TraceEvent},
-};
+use matrixkv_base::types::{Instant, TraceEvent};
 use matrixkv_core::engine::{Engine, EngineError};
 use matrixkv_env::{DiskSpaceStats, Platform};
 
@@ -95,7 +92,6 @@ impl<S> SyncQueue<S> {
         match &mut self.in_flight {
             Some(InFlightSync { sync_future, started_at, last_covered_batch }) => {
                 self.completed_sync = Some((sync_future.await, *started_at));
-                planted!(SyncCoversLater, *last_covered_batch = self.last_batch_needing_sync);
                 self.last_durable_batch = self.last_durable_batch.max(*last_covered_batch);
                 self.in_flight = None;
             }
@@ -128,7 +124,6 @@ impl<S> SyncQueue<S> {
     /// Removes and returns the output of the oldest ready cycle that is waiting for a disk sync, if that cycle's write
     /// batch is now durable.
     pub fn pop_durable_output(&mut self) -> Option<OutputAwaitingSync<S>> {
-        planted!(AcknowledgeBeforeSync, return self.outputs_awaiting_sync.pop_front());
         self.outputs_awaiting_sync.pop_front_if(|held| held.awaited_batch_number <= self.last_durable_batch)
     }
 }

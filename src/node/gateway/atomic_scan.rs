@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use matrixkv_base::{
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
@@ -215,7 +214,6 @@ impl Gateway {
             let Some((found, parts)) = self.collect_shard_pages(ranges, options, &mut state, round == 0).await? else {
                 break;
             };
-            planted!(ScanSkipsPageValidation, return Ok(Some(found)));
             if matches!(&parts[..], [] | [CollectedPage { is_atomic: true, .. }]) {
                 return Ok(Some(found));
             }

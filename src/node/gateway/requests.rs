@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use matrixkv_base::{
     config::Limits,
     gauge::gauge,
-    log, planted,
+    log,
     probe::probe,
     types::{ClusterVersion, KeyRange, reserved::is_reserved_key},
     wire::{ExportedPage, FoundValue, Op, PinnedViewId, Read, Write, WriteId, WriteResult},
@@ -130,7 +130,6 @@ impl CounterGuard<'_> {
         if before < max {
             return Some(guard);
         }
-        planted!(LeakRejectedRequestCount, std::mem::forget(guard));
         probe!(Protocols, "a node has too many requests in flight");
         None
     }

@@ -105,7 +105,6 @@ impl Dispatcher {
                 self.report_disconnect_to_store(channel, &address, store::Input::StoreUnreachable);
             }
             NetworkEvent::PeerGone { channel, address } => {
-                planted!(SkipFastFailover, return);
                 self.report_disconnect_to_store(channel, &address, store::Input::StoreExited);
             }
             NetworkEvent::DroppedBeforeSending { body: Body::Request { call, .. }, .. } => {

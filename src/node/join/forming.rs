@@ -9,7 +9,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use matrixkv_base::{log, planted, probe::probe, types::KeyRange};
+use matrixkv_base::{log, probe::probe, types::KeyRange};
 use matrixkv_core::health::REDUNDANT_VOTERS_MIN;
 
 use super::peer_list::{self, RESPONSE_TIMEOUT_MIN};
@@ -50,7 +50,6 @@ async fn wait_until_cluster_replicated(context: &Context) {
             else {
                 return;
             };
-            planted!(WriteUnreplicated, return);
             context.status().refuse_writes(&shortfall);
         }
         context.env.sleep(REPLICATION_POLL_INTERVAL).await;

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use matrixkv_base::{
-    log, planted,
+    log,
     probe::probe,
     types::{ClusterId, DecisionKind, ReplicaId, TraceEvent},
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, Request, Response},
@@ -110,7 +110,6 @@ impl ProphetTask {
         let config = &self.context.config;
         let wait = config.prophet.founding_wait;
         let contact = *self.last_inbound_peer_identity.borrow();
-        planted!(BootstrapTwice, let contact = None);
         // Never bootstrap a new cluster in a data directory with quarantined files: they show that a cluster exists,
         // and the new one would report all of its keys as missing.
         Ok(if MarkerAndQuarantineFiles::new(&self.context.env, config).has_quarantined_files()? {
@@ -167,7 +166,6 @@ impl ProphetTask {
     pub(super) fn handle_input_without_prophet(&self, input: Input) -> Option<String> {
         let (ticket, reply) = match input {
             Input::Raft { from, .. } => {
-                planted!(BootstrapTwice, return None);
                 return from.map(|member| member.peer_address);
             }
             Input::Request { ticket, .. } => (ticket, Response::Prophet(ProphetReply::NotLeader(None))),

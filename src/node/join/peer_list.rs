@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use matrixkv_base::{config::Config, planted};
+use matrixkv_base::config::Config;
 
 use crate::{
     context::Context,
@@ -115,10 +115,6 @@ pub(super) fn decide_bootstrap(host: &str, peers: &[String], responses: &[PeerPo
     let wait = |reason: String| {
         BootstrapDecision::Wait(format!("a cluster is founded once all peers say that they have none; {reason}"))
     };
-    planted!(
-        BootstrapDespiteSilentPeer,
-        return if peers[0] == host { BootstrapDecision::Bootstrap } else { BootstrapDecision::Join }
-    );
     let silent: Vec<_> =
         responses.iter().filter_map(|response| response.as_ref().err()).map(Error::to_string).collect();
     if !silent.is_empty() {

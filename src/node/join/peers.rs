@@ -11,7 +11,6 @@ use std::{
 };
 
 use matrixkv_base::{
-    planted,
     probe::probe,
     types::{Instant, NodeToken},
 };
@@ -64,7 +63,6 @@ impl DialledPeers {
         address_book: Arc<Mutex<AddressBook>>,
     ) {
         loop {
-            planted!(KeepWrongPeer, return);
             env.sleep(CONNECTION_CHECK_INTERVAL).await;
             let peers = self.lock().clone();
             for ((channel, address), DialledPeer { node_token, connected_at }) in peers {

@@ -13,7 +13,6 @@ use matrixkv_base::{
     gauge::gauge,
     invariant::invariant,
     mutex::lock,
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::StoreId,
@@ -195,7 +194,6 @@ impl Router {
             self.median_round_trip(queue_key.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_PER_BUDGET_INCREMENT)
                 as u64;
         let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
-        planted!(AdmitAll, let budget = u64::MAX);
         let mut permit = self.admission.enqueue(queue_key, origin, cost, budget);
         if let Ok(permit) = permit.try_recv() {
             return Ok(permit);

@@ -9,7 +9,6 @@ use std::{
 use matrixkv_base::{
     buggify::buggify,
     mutex::lock,
-    planted,
     probe::probe,
     types::{ClusterId, Instant, KeyRange, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
@@ -120,7 +119,6 @@ impl Router {
                 }
             }
         }
-        planted!(RefreshForEver, std::future::pending::<()>().await);
     }
 
     fn try_start_route_refresh(&self) -> bool {

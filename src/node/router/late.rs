@@ -45,7 +45,6 @@ pub(super) struct LateAttempt<'a> {
 impl RetryState {
     /// Returns whether `op` may be hedged, so that further attempts run in parallel with the current one.
     pub(super) fn may_hedge(&self, op: &Op) -> bool {
-        planted!(AbandonSlowReadOnRetry, return false);
         op.is_read() && self.hedged_attempts < HEDGED_ATTEMPTS_MAX
     }
 }

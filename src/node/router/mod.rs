@@ -439,7 +439,6 @@ impl Router {
                     && matches!(outcome, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_)),
                 "a retry is refused after a try that may have happened"
             );
-            planted!(ForgetUnknownAttempt, retry_state.attempts = WriteAttemptHistory::default());
             retry_state.attempts.record_attempt(matches!(outcome, AttemptOutcome::RetryAfterUnknownOutcome(_)));
             match outcome {
                 AttemptOutcome::Done(value) => return Ok(value),
@@ -459,7 +458,7 @@ impl Router {
                 | AttemptOutcome::DiskFull(reason) => {
                     retry_state.last_error = Some(reason);
                     let pause = lock(&self.rng).jitter(backoff.next_delay());
-                    planted!(LeakHashOrder | LeakCounter | LeakClock, let pause = pause + planted::nondeterministic_delay());
+                    planted!(LeakHashOrder | LeakCounter, let pause = pause + planted::nondeterministic_delay());
                     self.env.sleep(pause.min(deadline - self.env.now())).await;
                 }
             }

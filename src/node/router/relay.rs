@@ -19,7 +19,7 @@ use std::{
 
 use futures_util::future::{Either, select, select_ok};
 use matrixkv_base::{
-    log, planted,
+    log,
     probe::probe,
     types::{ClusterVersion, Instant},
     wire::{ForwardEnvelope, ForwardedRequest, Request, Response},
@@ -156,7 +156,6 @@ impl RelayClient {
         if !may_forward || self.0.rpc.is_own_address(address) {
             return;
         }
-        planted!(NeverForward, return);
         let mut searches = self.lock_relay_searches();
         let is_new = !searches.contains_key(address);
         searches.entry(address.to_owned()).or_default().last_failure_at = self.0.env.now();

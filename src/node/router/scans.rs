@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use matrixkv_base::{
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
@@ -218,7 +217,6 @@ impl PageCollector {
     pub fn next_request(&self) -> Option<(KeyRange, u32, u32)> {
         let range =
             self.unread_range.clone().filter(|_| self.rows.len() < self.rows_max && self.bytes < self.bytes_max)?;
-        planted!(ScanPastEnd if !self.rows.is_empty() && self.order == Order::Ascending, let range = KeyRange { end: Vec::new(), ..range });
         // Request at least a sixteenth of the byte limit. Rows of deleted keys count towards a page's limit too, so a
         // page of only a few bytes would barely advance past them.
         let bytes_left = (self.bytes_max - self.bytes).max(self.bytes_max / 16);

@@ -7,7 +7,7 @@
 
 use std::sync::Mutex;
 
-use matrixkv_base::{log, mutex::lock, planted, probe::probe, types::ClusterVersion, wire::StoreInfo};
+use matrixkv_base::{log, mutex::lock, probe::probe, types::ClusterVersion, wire::StoreInfo};
 
 /// Tracks whether this node keeps the cluster version from rising (`hold-upgrade`), or is asking all nodes to release
 /// that hold on an administrator's command. Not persisted: a restart reads the configuration again.
@@ -39,7 +39,6 @@ impl UpgradeHold {
     /// Initializes the state at startup, with the node's `build_version` and whether it `holds` back the cluster
     /// version (`hold-upgrade`).
     pub fn initialize(&self, build_version: ClusterVersion, holds: bool) {
-        planted!(IgnoreHoldUpgrade, let holds = false);
         *lock(&self.0) = UpgradeHoldState {
             build_version,
             phase: if holds { UpgradeHoldPhase::HoldingBackVersion } else { UpgradeHoldPhase::NotHoldingBackVersion },

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use matrixkv_base::{
     buggify::buggify,
     config::ClusterSettings,
-    log, planted,
+    log,
     types::{ClusterId, ClusterVersion, NodeComponent, ShardId, StoreId, TraceEvent},
     wire::{
         EtcdPortStatus, MembershipQuery, ProphetReply, ProphetRequest, ShardHeartbeat, StoreActivityReport,
@@ -382,7 +382,6 @@ impl HeartbeatClient {
             if let Ok(DiskSpaceStats { capacity_bytes: capacity, available_bytes: available }) = space {
                 self.store_mailbox.send(store::Input::DiskSpace { capacity, available });
             }
-            planted!(CheckSpaceOnce, return Ok(()));
             self.context.env.sleep(DISK_SPACE_CHECK_INTERVAL).await;
             buggify!(DiskSpace, "disk-space-check-late");
         }

@@ -67,7 +67,6 @@ impl Drop for TxnAttempt {
             .drain(..)
             .filter_map(|(key, may_be_locked)| may_be_locked.then_some(key))
             .collect();
-        planted!(UnlockOnUnknownCommit, self.may_have_committed = false);
         self.submit_cleanup(if self.may_have_committed {
             AttemptCleanup::ResolveUnknownOutcome(keys)
         } else {

@@ -17,7 +17,6 @@ use futures_util::{
 use matrixkv_base::{
     buggify::buggify,
     invariant::invariant,
-    planted,
     probe::probe,
     types::{ClusterVersion, Instant, WriteAttemptHistory},
     wire::{
@@ -137,7 +136,6 @@ impl Transactions {
             self.read_without_locking(keys, wants_time, usize::MAX, deadline).await?;
         buggify!(Transactions, "txn-second-read-late");
         let mut is_consistent = !first.iter().any(|observed| observed.may_be_stale);
-        planted!(ReadOnce, return Ok(is_consistent.then_some(first)));
         if is_consistent && !is_atomic {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
             let second = self.read_without_locking(&again, false, usize::MAX, deadline).await?.key_states;
@@ -213,7 +211,6 @@ impl Transactions {
                     probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.record_transaction_event("conflict");
                     waits_for_locks = true;
-                    planted!(SecondTryNoWait, waits_for_locks = false);
                 }
                 Err(KeyFetchStopReason::Stalled(key)) => {
                     drop((attempt, memory));
@@ -295,7 +292,6 @@ impl Transactions {
             self.lock_wait_deadline(deadline),
         );
         locking.aborts_if_shard_stalls = aborts_if_shard_stalls;
-        planted!(LockOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.unrequested_index_ranges.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
             // If the write id is a client session's sequence number, send it to every shard that may be written. Any of
             // them may have recorded a later write of that session, which makes this one stale.

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use matrixkv_base::{
     buggify::buggify,
     mutex::lock,
-    planted,
     probe::probe,
     wire::{LockOwner, LongHeldLock, Request, Response, TxnId},
 };
@@ -50,7 +49,6 @@ impl Transactions {
     /// coordinator can cause thousands of them.
     async fn is_active_on_coordinator(&self, id: TxnId) -> bool {
         let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
-        planted!(AbortActiveTxn, let address = None);
         let Some(address) = address else { return false };
         buggify!(Transactions, "txn-coordinator-check-refused", return false);
         let queued = self.router.env().now();

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use matrixkv_base::{
     buggify::buggify,
-    planted,
     probe::probe,
     types::{Instant, WriteAttemptHistory},
     wire::{
@@ -115,7 +114,6 @@ impl Transactions {
             // Make the next attempt wait for conflicting locks from its first request on, because the failed attempt's
             // own locks may not have been released yet.
             plan.waits_for_locks = true;
-            planted!(SecondTryNoWait, plan.waits_for_locks = false);
         }
         let result = Box::pin(self.run_two_phase(txn, plan, &mut attempts)).await;
         result.map_err(|error| error.with_earlier_attempts(attempts))

@@ -22,7 +22,6 @@ use matrixkv_base::{
     buggify::buggify,
     invariant::invariant,
     mutex::lock,
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     wire::{Change, KeysToUnlock, LockOwner, PROGRAM_KEYS_MAX, TxnId, TxnOp, TxnReply, encoded_size_bytes},
@@ -245,7 +244,6 @@ impl TxnCleanupWorker {
         writes: impl Future<Output = Result<(), Error>>,
         primaries: Vec<(Bytes, TxnId)>,
     ) -> Result<(), Error> {
-        planted!(ReleasePrimaryLockFirst, self.remove_primary_locks(primaries.clone()).await?);
         writes.await?;
         let is_first = !primaries.is_empty() && {
             let mut waiting = lock(&self.primary_locks_to_remove);

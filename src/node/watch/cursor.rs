@@ -8,7 +8,6 @@ use std::{mem, sync::Arc};
 use bytes::Bytes;
 use matrixkv_base::{
     invariant::invariant,
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, reserved::RESERVED_RANGE_START},
@@ -224,10 +223,7 @@ impl WatchCursor {
     }
 
     fn apply_change(&mut self, event: &Arc<EncodedEvent>) {
-        let is_new = |position: Option<u64>| {
-            planted!(WatchAcceptsOldChanges, return position.is_some_and(|position| position < UNWATCHED_REVISION));
-            position.is_some_and(|position| position < event.revision)
-        };
+        let is_new = |position: Option<u64>| position.is_some_and(|position| position < event.revision);
         if !event.is_range_delete {
             if is_new(self.token.delivered_revisions_by_range.get(&event.affected_range.start)) {
                 self.advance_past_event(event, (!event.is_last_of_revision).then_some(&event.affected_range.end));
@@ -286,10 +282,6 @@ impl WatchCursor {
     /// those keys, or lists them again if it began with a listing.
     pub fn send_resync_event(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
         for lost in merge_adjacent(self.watched_ranges_where(range, |position| position.is_some_and(&is_lost))) {
-            planted!(WatchSkipsCompactedChanges, {
-                self.set_position(lost, Some(revision));
-                continue;
-            });
             probe!(Watches, "a watcher is told to read again");
             self.token.is_listing = self.token.has_initial_list;
             self.set_position(lost.clone(), (!self.token.has_initial_list).then_some(revision));
@@ -300,10 +292,7 @@ impl WatchCursor {
 
     /// Records that all changes to `range` up to `revision` have been delivered.
     pub fn advance(&mut self, range: &KeyRange, revision: u64) {
-        let is_behind = |position| {
-            planted!(WatchRevisionGoesBack, return position != UNWATCHED_REVISION);
-            position < revision
-        };
+        let is_behind = |position| position < revision;
         for behind in self.watched_ranges_where(range, |position| position.is_some_and(is_behind)) {
             invariant!(
                 self.token.delivered_revisions_by_range.get(&behind.start) <= Some(revision),

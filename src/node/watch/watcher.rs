@@ -6,7 +6,6 @@ use std::{collections::VecDeque, mem, pin::pin, sync::Arc, time::Duration};
 use bytes::Bytes;
 use matrixkv_base::{
     buggify::buggify,
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{
@@ -229,7 +228,6 @@ impl Watcher {
             (Caller::User(new), Caller::User(old)) => Arc::ptr_eq(new, old),
             (new, old) => matches!((new, old), (Caller::Anonymous, Caller::Anonymous)),
         };
-        planted!(KeepStreamWithoutRights, return Ok(()));
         if !is_same {
             require_readable(&caller, &self.subscription.ranges)?;
             if !self.watches.newly_readable_ranges(&caller, &self.cursor.token).is_empty() {

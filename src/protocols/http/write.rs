@@ -5,7 +5,6 @@ use axum_core::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use matrixkv_base::{
-    planted,
     probe::probe,
     wire::{self, ConditionalWriteResult, Edit, Ttl, When, WriteReplyDetail},
 };
@@ -67,12 +66,6 @@ impl WriteOptions {
             None => write,
         };
         let _in_flight = gateway.admit(write.operation_name()).map_err(|full| ApiError::for_key(name, full))?;
-        planted!(CheckConditionBeforeProposal, let write = {
-            let read = wire::Read { key: write.key.clone(), requested_fields: wire::ReadDetail::Version };
-            let found = if write.needs_shard_time() { None } else { gateway.read(read).await.ok() };
-            let holds = found.is_some_and(|found| write.precondition.holds(found.map(|found| found.version)));
-            wire::Write { precondition: if holds { When::Always } else { write.precondition }, ..write }
-        });
         let deadline = gateway.env.now() + gateway.limits.request_deadline;
         let mut result = gateway.write(write).await;
         for attempt in 1.. {

@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, rc::Rc};
 
 use bytes::Bytes;
 use matrixkv_base::{
-    planted,
     probe::probe,
     wire::{
         Change, Edit, KeyCondition, KeyUse, ObservedKey, PROGRAM_KEYS_MAX, Program, Read, ReadDetail, Ttl, When, Write,
@@ -326,7 +325,6 @@ impl CommandBatch {
                 // Give scripts the time reported by the keys' shards rather than this node's clock. Scripts such as
                 // rate limiters compare timestamps across calls, and those calls may run on nodes whose clocks differ.
                 let unix_time = observed.values().filter_map(|observed| observed.unix_time_millis).max();
-                planted!(ScriptTimeOfNode, let unix_time = None::<u64>);
                 let unix_time = unix_time.unwrap_or(working_set.clock.unix_millis);
                 let work = move |budget| {
                     let budget = Rc::new(budget);

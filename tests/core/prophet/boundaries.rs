@@ -4,11 +4,9 @@ use std::assert_matches;
 
 use bytes::Bytes;
 use matrixkv::{
-    planted::{CAN_PLANT_BUGS, plant},
     types::{Epoch, KeyRange, ShardId},
     wire::{LeaderlessReplica, ShardRecoveryCommand, SplitOrMergeCommand, StoreActivityReport},
 };
-use matrixkv_story::bugs::{Finder, finders};
 
 use super::*;
 
@@ -258,33 +256,6 @@ fn a_replica_that_has_missed_a_merge_goes_on_beside_the_shard_that_was_merged() 
     let [ShardRecoveryCommand { shard, replica, new_shards }] = &orders[..] else { panic!("{orders:?}") };
     assert_eq!((*shard, *replica, &new_shards[0].range), (gone.id, gone.peers[2].replica, &gone.range));
     assert!(new_shards[0].id > gone.id, "a dropped id does not come back");
-}
-
-#[test]
-fn planted_bugs_fail_these_tests() {
-    if !CAN_PLANT_BUGS {
-        return crate::skipped::skipped("this build cannot plant bugs");
-    }
-    for (bug, finder) in finders() {
-        let Finder::Prophet(name) = finder else { continue };
-        let test: fn() = match name {
-            "a_busy_shard_is_split_and_not_merged_while_the_load_lasts" => {
-                a_busy_shard_is_split_and_not_merged_while_the_load_lasts
-            }
-            "a_shard_is_dropped_when_a_newer_one_has_its_first_key" => {
-                a_shard_is_dropped_when_a_newer_one_has_its_first_key
-            }
-            "idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay" => {
-                idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay
-            }
-            _ if removals::PLANTED.iter().any(|(planted, test, _)| (*planted, *test) == (bug, name)) => continue,
-            _ => panic!("{}: there is no test {name}", bug.name()),
-        };
-        plant(Some(bug));
-        let result = std::panic::catch_unwind(test);
-        plant(None);
-        assert!(result.is_err(), "{} is not noticed", bug.name());
-    }
 }
 
 #[test]

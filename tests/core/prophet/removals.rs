@@ -6,6 +6,7 @@ use matrixkv::{
     planted::{Bug, CAN_PLANT_BUGS, plant},
     types::{Epoch, KeyRange},
 };
+use matrixkv_story::bugs::{Finder, finders};
 
 use super::{
     members::{
@@ -364,7 +365,7 @@ macro_rules! tests_of_bugs {
 }
 
 /// Planted bugs, each with the name of a test that fails with it, and that test.
-pub(super) const PLANTED: &[(Bug, &str, fn())] = tests_of_bugs![
+const PLANTED: &[(Bug, &str, fn())] = tests_of_bugs![
     RemoveNeededVoter: a_surplus_voter_is_the_dead_one_and_not_the_drained_one,
     RemoveNeededVoter: the_only_free_store_replaces_the_dead_voter_and_not_the_drained_one,
     RemoveNeededVoter: the_last_step_of_a_drain_waits_for_a_live_majority,
@@ -383,13 +384,16 @@ pub(super) const PLANTED: &[(Bug, &str, fn())] = tests_of_bugs![
     RemoveHealthyVoter: a_move_removes_no_sound_voter_beside_a_lost_one,
     CountSilentVoterAsLive: a_voter_whose_store_is_silent_counts_for_no_majority,
     WaitForSilentReplica: an_operator_ends_when_its_new_replica_is_silent,
-    WaitForSilentStore: an_operator_ends_when_the_store_of_its_learner_is_silent,
 ];
 
 #[test]
 fn planted_bugs_fail_these_tests() {
     if !CAN_PLANT_BUGS {
         return crate::skipped::skipped("this build cannot plant bugs");
+    }
+    for (bug, finder) in finders() {
+        let Finder::Prophet(name) = finder else { continue };
+        assert!(PLANTED.iter().any(|(planted, test, _)| (*planted, *test) == (bug, name)), "there is no test {name}");
     }
     for (bug, name, test) in PLANTED {
         plant(Some(*bug));

@@ -63,9 +63,8 @@ fn a_bug_in_the_flush_is_found() {
 
 /// Fails disk operation number `operation` of a commit, and restarts the engine. Returns whether the rows visible after
 /// that restart survive a power cut.
-fn keeps_rows_after_an_error(seed: u64, operation: u64, bug: Option<Bug>) -> bool {
+fn keeps_rows_after_an_error(seed: u64, operation: u64) -> bool {
     run_seed(seed, move || async move {
-        plant(bug);
         let disk = powered(seed, Trace::new());
         let engine = open(&disk).unwrap();
         disk.arm_error(operation);
@@ -80,15 +79,15 @@ fn keeps_rows_after_an_error(seed: u64, operation: u64, bug: Option<Bug>) -> boo
 
 #[test]
 fn a_record_whose_sync_has_failed_is_written_again() {
-    let keeps_all = |bug| (0..SEEDS).all(|seed| (1..=3).all(|nth| keeps_rows_after_an_error(seed, nth, bug)));
-    assert_eq!([None, Some(Bug::TrustPageCache)].map(keeps_all), [true, false]);
+    for seed in 0..SEEDS {
+        assert!((1..=3).all(|nth| keeps_rows_after_an_error(seed, nth)), "seed {seed}");
+    }
 }
 
 /// Kills the engine while it flushes new rows, deletes those rows, and returns how many remain. With `restarts`, the
 /// deletions are also replayed from the WAL.
-fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
+fn left_after_interrupted_flush(restarts: bool) -> usize {
     run_seed(1, move || async move {
-        plant(bug);
         let disk = powered(1, Trace::new());
         let open = || open(&disk).unwrap();
         let commit = |engine: &Engine, change: fn(&mut Batch, [u8; 16])| {
@@ -117,8 +116,7 @@ fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
 #[test]
 fn a_row_that_an_interrupted_flush_has_written_can_be_removed() {
     for restarts in [false, true] {
-        assert_eq!(left_after_interrupted_flush(restarts, None), 0);
-        assert!(left_after_interrupted_flush(restarts, Some(Bug::AssumeRowAbsentAfterRestart)) > 0);
+        assert_eq!(left_after_interrupted_flush(restarts), 0);
     }
 }
 

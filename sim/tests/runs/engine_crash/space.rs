@@ -6,7 +6,6 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineOptions, LiveDataSize, ShrinkJob, Table},
     env::Disk,
-    planted::{Bug, plant},
     types::Rng,
 };
 use matrixkv_sim::env::{SimDisk, Trace, run_seed};
@@ -67,9 +66,8 @@ fn random_writes_cost_few_bytes_and_leave_little_garbage() {
 
 /// Overwrites one row of `table` repeatedly in an engine with many other keys. Returns the peak size of the value log
 /// in megabytes.
-fn kept_for_one_row(table: Table, bug: Option<Bug>) -> u64 {
+fn kept_for_one_row(table: Table) -> u64 {
     run_seed(1, move || async move {
-        plant(bug);
         let engine = raised(&powered(1, Trace::new()));
         // The odd keys are scattered among the even ones, so the flush defers them.
         change(&engine, (0..20_000).step_by(2).chain((1..20_000).step_by(2)), Some(10));
@@ -85,33 +83,28 @@ fn kept_for_one_row(table: Table, bug: Option<Bug>) -> u64 {
 #[test]
 fn few_rows_with_long_values_do_not_fill_the_disk() {
     for table in [Table::Data, Table::Stage] {
-        let [kept, planted] = [None, Some(Bug::DeferRowsDespitePinnedExtents)].map(|bug| kept_for_one_row(table, bug));
-        assert!(kept < 15 && planted > 40, "{kept} MB, and {planted} MB with the bug");
+        let kept = kept_for_one_row(table);
+        assert!(kept < 15, "{kept} MB");
     }
 }
 
-/// Asserts that `write`, which overwrites each value five times on average, leaves little garbage unless `bug` is
-/// planted.
-fn assert_little_garbage(bug: Bug, write: fn(&SimDisk, &[u64])) {
+/// Asserts that `write`, which overwrites each value five times on average, leaves little garbage.
+fn assert_little_garbage(write: fn(&SimDisk, &[u64])) {
     const KEYS: u64 = 20_000;
-    let [kept, planted] = [None, Some(bug)].map(|bug| {
-        run_seed(1, move || async move {
-            plant(bug);
-            let (disk, mut rng) = (powered(1, Trace::new()), Rng::new(1));
-            change(&raised(&disk), 0..KEYS, Some(1000));
-            write(&disk, &Vec::from_iter((0..5 * KEYS).map(|_| rng.below(KEYS))));
-            assert_eq!(rows(&raised(&disk)).unwrap().len() as u64, KEYS);
-            occupied(&disk) as f64 / (KEYS * 1000) as f64
-        })
+    let kept = run_seed(1, move || async move {
+        let (disk, mut rng) = (powered(1, Trace::new()), Rng::new(1));
+        change(&raised(&disk), 0..KEYS, Some(1000));
+        write(&disk, &Vec::from_iter((0..5 * KEYS).map(|_| rng.below(KEYS))));
+        assert_eq!(rows(&raised(&disk)).unwrap().len() as u64, KEYS);
+        occupied(&disk) as f64 / (KEYS * 1000) as f64
     });
-    println!("{kept} bytes are kept for a byte, and {planted} with {}", bug.name());
-    assert!(kept < 3.5 && planted > 5.0);
+    assert!(kept < 3.5, "{kept} bytes are kept for a byte");
 }
 
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn frequent_restarts_do_not_fill_the_disk() {
-    assert_little_garbage(Bug::ForgetMovedRowsOnRestart, |disk, keys| {
+    assert_little_garbage(|disk, keys| {
         keys.chunks(1000).for_each(|keys| change(&raised(disk), keys.iter().copied(), Some(1000)));
     });
 }
@@ -119,7 +112,7 @@ fn frequent_restarts_do_not_fill_the_disk() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn commits_that_overtake_each_flush_do_not_fill_the_disk() {
-    assert_little_garbage(Bug::CheckpointKeepsGarbage, |disk, keys| {
+    assert_little_garbage(|disk, keys| {
         commit(&raised(disk), keys.iter().copied(), Some(1000), || {});
     });
 }

@@ -135,14 +135,6 @@ impl Engine {
         planted!(SkipSync, let must_sync = false);
         let fits = self.fits_in_segment(wal, &batch);
         let (changes, hints) = batch.into_changes();
-        planted!(ReuseSegment if !fits && self.must_flush(), let fits = {
-            let rows = self.memtable().estimated_flush_pages_for(&changes);
-            let fits = record::encoded_len(&changes) <= wal.usable_segment_bytes() && rows <= self.0.options.rows_per_flush_max;
-            if fits {
-                wal.switch_segment().map_err(EngineError::from_redb)?;
-            }
-            fits
-        });
         if !fits {
             let is_other_free = !self.must_flush();
             let is_too_long = record::encoded_len(&changes) > wal.usable_segment_bytes();

@@ -45,7 +45,6 @@ use super::{
 };
 use crate::{
     env::{Disk, ReadFault, SharedLock},
-    planted,
     probe::probe,
 };
 
@@ -177,7 +176,6 @@ impl Engine {
             memtable.add(rows);
             if segments.peek().is_some() {
                 probe!(Engine, "a start goes on with an interrupted flush");
-                planted!(ResumedFlushCoversWholeWal, let wal_position = wal.last_position());
                 memtable.freeze(wal_position);
             }
         }

@@ -14,7 +14,6 @@ use crate::{
         tree::{flushed::FlushedTables, rows::Row},
         wal::record::{BatchChanges, row_bytes},
     },
-    planted,
     types::Order,
 };
 
@@ -44,7 +43,6 @@ pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
             let (key, value) = rows.get_index(index).expect("the row was just inserted");
             eliminated_bytes += replaced.as_ref().map_or(0, |replaced| row_bytes(key, replaced));
             let cancels_out = value.is_none() && key.is_new_row;
-            planted!(ForgetRemoval if replaced.is_some(), let cancels_out = value.is_none());
             if cancels_out {
                 eliminated_bytes += row_bytes(key, &None);
                 rows.undo_change(index, None);
@@ -59,7 +57,6 @@ pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
 /// deletion of those keys must be written there too.
 pub fn clear_new_row_flags(layer: Layer) -> Layer {
     let clear_flag = |(mut key, value): (Key, _)| {
-        planted!(AssumeRowAbsentAfterRestart, return (key, value));
         key.is_new_row = false;
         (key, value)
     };

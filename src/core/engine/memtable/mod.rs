@@ -5,19 +5,16 @@ pub mod layers;
 
 use std::sync::Arc;
 
-use crate::{
-    engine::{
-        Table, View,
-        gaps::DeletedKeyGaps,
-        memtable::layers::Layer,
-        tree::flushed::FlushedTables,
-        wal::{
-            file::WalPosition,
-            record::BatchChanges,
-            references::{self, RaftEntryReferences},
-        },
+use crate::engine::{
+    Table, View,
+    gaps::DeletedKeyGaps,
+    memtable::layers::Layer,
+    tree::flushed::FlushedTables,
+    wal::{
+        file::WalPosition,
+        record::BatchChanges,
+        references::{self, RaftEntryReferences},
     },
-    planted,
 };
 
 /// The flushed tables, and the layers of unflushed changes on top of them. A view captures both atomically.
@@ -164,7 +161,6 @@ impl Memtable {
         changes: &BatchChanges,
     ) -> RaftEntryReferences {
         let layers = self.unfrozen_layers();
-        planted!(ReferenceOtherWalSegment, let layers = &self.layers);
         references::locate_values_in_raft_entries(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 

@@ -20,7 +20,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     engine::{key::Key, numbers::FlushNumber},
-    planted,
     probe::probe,
     threshold::{Threshold, threshold},
 };
@@ -201,7 +200,6 @@ impl DeferredRows {
             let start = locations.partition_point(|location| *all.row_at(*location).key < **first);
             for nth in start..locations.partition_point(|location| *all.row_at(*location).key <= **last) {
                 are_moved[nth] |= all.run_of(locations[nth]).flush_number <= *flush;
-                planted!(EarlierFlushCoversLaterRow, are_moved[nth] = true);
             }
         }
         probe!(Engine, are_moved.contains(&true), "a start goes on with the round of the slices");

@@ -37,7 +37,6 @@ use crate::{
         value_log::{self, ValueLog},
         wal::file::WalPosition,
     },
-    planted,
     probe::probe,
 };
 
@@ -136,7 +135,6 @@ impl Flush {
         let pinned_bytes_max =
             PINNED_VALUE_LOG_SEGMENTS_MAX * segment_bytes as u64 + tree.value_log_extents.total_and_live_bytes().1 / 2;
         let pins_too_much = tree.bytes_pinned_by_deferred_rows() > pinned_bytes_max;
-        planted!(DeferRowsDespitePinnedExtents, let pins_too_much = false);
         let mut flush = Flush {
             number: tree.last_flush,
             base_tables,
@@ -291,7 +289,6 @@ impl Flush {
                     continue;
                 }
                 let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
-                planted!(GcRewritesReplacedValue, let is_replaced = false);
                 if !is_replaced {
                     live.push((table, key, Some(Bytes::copy_from_slice(record.value))));
                 }
@@ -327,7 +324,6 @@ impl Flush {
                 records.clear();
             }
         }
-        planted!(WritePointerBeforeValueSync, return Ok(end));
         if end > offset {
             values.sync()?;
         }
@@ -404,7 +400,6 @@ impl Flush {
         let rows = (&self.rows[part.clone()], self.is_row_in_dense_range.get(part.start..).unwrap_or_default());
         self.replaced_page_bytes +=
             prefetch_and_write_rows(&transaction, rows, &self.base_tables, &mut tree.value_log_extents, &tree.health)?;
-        planted!(MarkFlushCompleteEarly if !is_last, self.wal_position.into_iter().try_for_each(|position| put_wal_position(&transaction, position))?);
         if let Some(position) = self.wal_position.filter(|_| is_last) {
             put_wal_position(&transaction, position)?;
         }
@@ -418,12 +413,7 @@ impl Flush {
                 &transaction,
             )
             .map_err(EngineError::from_redb)?;
-            planted!(
-                DeleteDeferredRowsEarly,
-                runs::remove_sorted_runs_before(self.number, &transaction).map_err(EngineError::from_redb)?
-            );
             runs::remove_sorted_runs_before(oldest, &transaction).map_err(EngineError::from_redb)?;
-            planted!(FreeExtentOfDeferredRows, let oldest = FlushNumber::MAX);
             free = tree.value_log_extents.free_empty_extents(oldest);
             self.extents_to_collect
                 .iter()
@@ -434,7 +424,6 @@ impl Flush {
         }
         let frees_much =
             is_first && tree.last_flush_replaced_bytes as u64 >= tree.file_bytes / FILE_BYTES_PER_ALLOCATOR_BYTE;
-        planted!(MarkFlushCompleteEarly, let frees_much = true);
         match frees_much || is_last {
             // Enable redb's quick repair, which saves the allocator state with the commit. After a crash, redb can then
             // open the file immediately, however large it is.
@@ -446,10 +435,7 @@ impl Flush {
             return Ok(false);
         }
         tree.last_flush_replaced_bytes = self.replaced_page_bytes;
-        tree.file_rewrite.iter().try_for_each(|rewrite| {
-            planted!(RewriteWithoutFlushes, return Ok(()));
-            rewrite.write_to_new_file(&self.rows, &self.base_tables)
-        })?;
+        tree.file_rewrite.iter().try_for_each(|rewrite| rewrite.write_to_new_file(&self.rows, &self.base_tables))?;
         let tables = FlushedTables::open(&tree.database, remaining.clone(), self.base_tables.value_log.clone())?;
         tree.install_flushed_tables(tables, free);
         Ok(true)

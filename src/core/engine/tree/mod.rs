@@ -50,7 +50,7 @@ use super::{
 };
 use crate::{
     env::Disk,
-    log, planted,
+    log,
     probe::probe,
     threshold::{Threshold, threshold},
 };
@@ -389,7 +389,6 @@ impl Tree {
             flush.btree_row_writes_max = tree_rows_max;
         }
         let must_collect = matches!(reason, CheckpointReason::OversizedBatch);
-        planted!(CheckpointKeepsGarbage, let must_collect = false);
         if must_collect {
             flush.select_extents_for_gc(self);
         }

@@ -9,12 +9,9 @@ use std::{
 
 use redb::Database;
 
-use crate::{
-    engine::{
-        numbers::TreeVersion,
-        tree::{deferred::DeferredRows, flushed::FlushedTables},
-    },
-    planted,
+use crate::engine::{
+    numbers::TreeVersion,
+    tree::{deferred::DeferredRows, flushed::FlushedTables},
 };
 
 /// The value log extents and redb files that are no longer in use, but cannot be released until older views are
@@ -51,7 +48,6 @@ impl StoragePendingRelease {
     /// the first version that could read it.
     pub fn retire_tree_version(&mut self, tables: &Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
         let tables = Arc::downgrade(tables);
-        planted!(FreeExtentUnderOpenReadView, let tables = Weak::new());
         self.tables_by_tree_version.insert(self.current_version, tables);
         self.current_version = self.current_version.next();
         self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));

@@ -28,7 +28,6 @@ use crate::{
             rows,
         },
     },
-    planted,
     threshold::{Threshold, threshold},
 };
 
@@ -67,7 +66,6 @@ pub fn load_deferred_rows(
         let (key, chunk) = chunk?;
         let (flush, nth) = key.value();
         let has_slice = nth == END_MARKER_CHUNK;
-        planted!(ForgetMovedRowsOnRestart, let has_slice = false);
         if has_slice {
             flushes_with_slice.push(flush);
         }

@@ -235,7 +235,6 @@ impl WalFile {
     pub fn resume_appending(&mut self, recovered: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
         // Write the recovered records again if they are not known to have been synced. After a failed sync, Linux still
         // serves such records from the page cache, but never persists them unless they are written again.
-        planted!(TrustPageCache, let recovered = &[]);
         for (position, records) in
             recovered.iter().map(|segment| &segment.unsynced_records).filter(|(_, records)| !records.is_empty())
         {
@@ -329,7 +328,6 @@ impl WalFile {
     pub fn switch_segment(&mut self) -> io::Result<()> {
         probe!(Engine, !self.is_synced, "a segment ends with batches that are not synced");
         let must_sync = !self.is_synced;
-        planted!(FlushTooSoon, let must_sync = false);
         self.write(must_sync)?;
         (self.active_segment_index, self.offset) = (1 - self.active_segment_index, 0);
         Ok(())

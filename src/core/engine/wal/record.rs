@@ -6,10 +6,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{
-    engine::{Table, key::Key, memtable::changes::TableChanges},
-    planted,
-};
+use crate::engine::{Table, key::Key, memtable::changes::TableChanges};
 
 /// The size of a record's header: checksum, batch number and length.
 const RECORD_HEADER_BYTES: usize = 8 + 8 + 4;
@@ -189,7 +186,6 @@ impl Record<'_> {
                     continue;
                 }
                 let is_removed = value == TOMBSTONE_VALUE_LENGTH;
-                planted!(ReplayEmptyAsRemoved, let is_removed = is_removed || value == 0);
                 let value =
                     if is_removed { None } else { Some(Bytes::copy_from_slice(take_prefix(&mut bytes, value)?)) };
                 rows.insert(key, value);

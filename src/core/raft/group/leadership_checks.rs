@@ -36,7 +36,6 @@ impl<M: Machine> Group<M> {
     fn read_index(&self) -> Option<u64> {
         let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
-        planted!(ConfirmTooSoon, let is_steady = true);
         let is_fenced = self.read_index_fence.must_raise_read_index
             || self.read_index_fence.read_index_min > raft.raft_log.committed;
         (self.is_leader() && is_steady && !self.is_transferring_leadership() && !is_fenced)
@@ -47,10 +46,7 @@ impl<M: Machine> Group<M> {
     /// raft-rs.
     pub(super) fn can_bypass_read_index(&self) -> bool {
         let raft = &self.raft;
-        let is_quorum = || {
-            planted!(AssumeLeaderAndFollowerAreQuorum, return true);
-            self.forms_quorum_with(&[ReplicaId(raft.leader_id)])
-        };
+        let is_quorum = || self.forms_quorum_with(&[ReplicaId(raft.leader_id)]);
         let may_request = match raft.state {
             StateRole::Leader => self.read_index().is_some(),
             StateRole::Follower => raft.leader_id != raft::INVALID_ID && is_quorum(),
@@ -101,9 +97,7 @@ impl<M: Machine> Group<M> {
         time: impl FnOnce() -> u64,
     ) -> LeadershipCheckMessage {
         let has_term = request.term == self.raft.term;
-        planted!(ConfirmReadsInAnyTerm, let has_term = has_term || !self.is_leader());
         let is_quorum = self.forms_quorum_with(&[request.from]);
-        planted!(AssumeLeaderAndFollowerAreQuorum, let is_quorum = true);
         let kind = match self.read_index() {
             _ if !has_term || self.has_left_group => LeadershipCheckKind::Refuse,
             Some(index) if is_quorum => LeadershipCheckKind::ReadIndex { index, time: time() },
@@ -122,7 +116,6 @@ impl<M: Machine> Group<M> {
         mut on_time: impl FnMut(RequestToken, u64),
     ) {
         let round_number = response.round_id.1;
-        planted!(ConfirmLaterReads, let round_number = self.pending_reads.last_confirmation_round);
         let is_own = response.round_id.0 == self.incarnation && response.term == self.raft.term;
         let Some(round) = self.pending_reads.leadership_check_mut(round_number).filter(|_| is_own) else { return };
         match response.kind {

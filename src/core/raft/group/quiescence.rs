@@ -95,10 +95,6 @@ impl<M: Machine> Group<M> {
             return;
         }
         let absent = self.replicas_on_stores(lost_stores);
-        planted!(StayUnreachableWhenQuiesced, let absent = {
-            let members = self.raft.prs().iter().map(|(id, _)| *id);
-            members.filter(|id| self.peers.was_absent_when_quiesced(*id)).chain(absent).collect()
-        });
         self.peers.quiesce(&absent);
         probe!(Raft, !absent.is_empty(), "a group goes quiet without a replica whose store is lost");
         (self.quiescence.is_quiesced, self.quiescence.has_unsent_quiesce_heartbeats) = (true, true);

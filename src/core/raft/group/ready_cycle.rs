@@ -61,9 +61,6 @@ impl<M: Machine> Group<M> {
             MemberChange::Remove(replica) if !self.may_remove(replica) => return Err(RejectionReason::WouldLoseQuorum),
             MemberChange::Remove(replica) => (ConfChangeType::RemoveNode, replica),
         };
-        planted!(PhantomVoter, let change_type = {
-            if change_type == ConfChangeType::AddLearnerNode { ConfChangeType::AddNode } else { change_type }
-        });
         let change = ConfChange { change_type, node_id: replica.0, ..Default::default() };
         let context = encode(&vec![Bytes::from(encoded)]);
         self.flush_proposals();
@@ -213,23 +210,12 @@ impl<M: Machine> Group<M> {
         if self.has_left_group {
             self.raft.store().write_hard_state_up_to(self.apply_state.applied, batch);
         }
-        planted!(PersistAppliedIndexEarly, {
-            let log = &self.raft.raft_log;
-            if self.machine.is_some() && log.committed > self.apply_state.applied {
-                let term = log.term(log.committed).expect("what is committed is in the log");
-                ApplyState { applied: log.committed, applied_term: term, ..self.apply_state.clone() }
-                    .write(self.shard, batch);
-            }
-        });
         // Decide whether the batch can skip its sync. Changes to rows need none: after a power failure they are
         // replayed from the log, which is durable on a quorum. A membership change must be synced, or the restarted
         // replica would request votes from replicas that no longer exist. A batch in which the state machine emitted
         // events for the store must be synced too, because the store handles each event only once.
         let changes_only_rows = out.events.is_empty() && !changes_members && !has_unapplied_conf_change;
         let must_sync = ready.must_sync();
-        planted!(VoteWithoutSync, let must_sync = {
-            must_sync && !(self.raft.raft_log.unstable_entries().is_empty() && ready.snapshot().is_empty())
-        });
         if changes_only_rows && !batch_must_sync && !must_sync {
             batch.skip_sync();
         } else if changes_only_rows
@@ -335,7 +321,6 @@ impl<M: Machine> Group<M> {
         let last = self.last_log_position();
         let leads = self.is_leader();
         let has_unsynced_entries = self.pending_ready.is_some() && self.raft.raft_log.persisted != last.1;
-        planted!(CountOwnBeforeSync, let has_unsynced_entries = has_unsynced_entries && !leads);
         if !has_unsynced_entries {
             return None;
         }

@@ -145,7 +145,6 @@ impl<M: Machine> Group<M> {
             return false;
         }
         let has_committed = self.raft.commit_to_current_term();
-        planted!(ReadIndexBeforeFirstCommit, let has_committed = true);
         if self.is_leader() { has_committed } else { self.pending_reads.oldest_round_started_at().is_none() }
     }
 

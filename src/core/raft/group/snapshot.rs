@@ -158,9 +158,7 @@ impl<M: Machine> Group<M> {
         self.apply_state.applied_term = metadata.term;
         self.apply_state.rolling_hash = rolling_hash;
         self.apply_state.truncated_index = metadata.index;
-        planted!(ForgetSnapshotTerm, keep old_term = self.apply_state.truncated_term);
         self.apply_state.truncated_term = metadata.term;
-        planted!(ForgetSnapshotTerm, self.apply_state.truncated_term = old_term);
         self.apply_state.set_conf_state(&conf);
         self.apply_state.machine_metadata = machine.encode_metadata().into();
         self.apply_state.write(self.shard, batch);

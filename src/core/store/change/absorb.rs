@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 
 use super::recover::QuorumLossRecoveries;
 use crate::{
-    planted,
     raft::RejectionReason,
     shard::KvMachine,
     store::{
@@ -94,7 +93,6 @@ impl Replica {
         let versions = self.member_epoch_versions.get_or_insert_default();
         let has_applied = |replica: &ReplicaId| versions.get(replica).is_some_and(|version| *version >= epoch.version);
         let lags = |peer: &Peer| peer.store != leader && !has_applied(&peer.replica);
-        planted!(ConfirmMergeByMajority if 2 * peers.iter().filter(|peer| lags(peer)).count() < peers.len(), return true);
         !peers.iter().any(lags)
     }
 }
@@ -139,11 +137,7 @@ impl RangeTakeoverChecker<'_> {
             }
             _ => None,
         };
-        planted!(MergeWaitsForStaleReplicas, return Vec::new());
-        let is_old = |version: u64| {
-            planted!(MergeDestroysNewerReplica, return true);
-            version <= right.epoch.version
-        };
+        let is_old = |version: u64| version <= right.epoch.version;
         let mut owners = self.key_space.shards_in(&right.range);
         owners
             .retain(|owner| version(*owner).is_some_and(is_old) && !self.quorum_loss_recoveries.needs_rows_of(*owner));
@@ -151,7 +145,6 @@ impl RangeTakeoverChecker<'_> {
     }
 
     pub fn is_merged_range_free(&self, shard: ShardId, right: &Shard) -> bool {
-        planted!(MergeOverLiveReplica, return true);
         self.key_space.is_range_free(shard, &right.range)
             && self.key_space.orphaned_ranges.are_superseded_by(&right.range, right.epoch)
     }

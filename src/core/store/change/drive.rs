@@ -120,7 +120,6 @@ impl Store {
             is_leader && !was_proposed_here,
             "a leader applies a split that an earlier leader proposed"
         );
-        planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || is_leader);
         let first_leader = if was_proposed_here {
             Some(InitialLeadershipMode::WithoutElection)
         } else {

@@ -155,8 +155,6 @@ impl Store {
         let was_destroyed = self.was_destroyed(shard, replica);
         if let Some(group) = self.replicas.active(shard) {
             let is_target = group.replica() == replica && epoch.conf_ver > group.conf_ver();
-            planted!(HonourAnyDestroy, let is_target = true);
-            planted!(ReadAfterRemoval if was_destroyed, return);
             if is_target {
                 self.mark_replica_removed(shard, copied);
             }

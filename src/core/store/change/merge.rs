@@ -13,7 +13,6 @@ use bytes::Bytes;
 
 use crate::{
     engine::{EngineError, Table, View},
-    planted,
     probe::probe,
     raft::{Machine, ProposalOutcome},
     shard::{KvMachine, Reply, ShardStats},
@@ -215,7 +214,6 @@ impl MergeJobs {
                 || cx.pending_requests.ops_of(shard).any(|op| matches!(op, Op::Split { .. }))
         };
         let must_keep_boundary = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
-        planted!(MergePinned, let must_keep_boundary = false);
         if must_keep_boundary {
             self.abort(shard, "starts at a boundary that an administrator has pinned", &mut cx.pending_output);
             return Ok(MergeAction::Done);

@@ -3,7 +3,6 @@
 
 use crate::{
     health::REDUNDANT_VOTERS_MIN,
-    planted,
     probe::probe,
     raft::Group,
     shard::{Command, KvMachine},
@@ -34,7 +33,6 @@ impl Store {
         let OperatorCommand { shard, conf_ver, step } = order;
         let Some(group) = self.replicas.group(shard) else { return };
         let current = group.machine().map(|machine| machine.shard().epoch.conf_ver);
-        planted!(ExecuteStaleOperator, let conf_ver = current.unwrap_or(conf_ver));
         let Some(current) = current.filter(|current| *current == conf_ver) else {
             probe!(Membership, "an order of Prophet arrives for an older membership");
             return self.trace_stale_message(shard, StaleMessageKind::OutdatedOperatorStep);

@@ -162,7 +162,6 @@ impl Store {
     /// Starts the recovery that Prophet ordered. The order is idempotent.
     pub(in crate::store) fn start_shard_recovery(&mut self, recovery: ShardRecoveryCommand) {
         let live_shard = self.jobs.quorum_loss_recoveries.conflicting_live_shard(&recovery, self.cx.now);
-        planted!(RecoverOverLiveShard, let live_shard = None);
         if let Some(live_shard) = live_shard {
             log::warn!(shard = %recovery.shard, %live_shard, "rejected a recovery: its keys belong to a shard that has a leader");
             return;
@@ -365,11 +364,6 @@ impl Store {
         }
         let successor = KvMachine::new(shard.clone(), stats).with_clock_from(machine).with_txn_fence_from(machine);
         let successor = successor.with_range_state_from(machine).inherit_sessions_as_expired(machine);
-        planted!(ReuseVersions, let successor = {
-            let mut reusing = successor;
-            reusing.revision = machine.revision;
-            reusing
-        });
         Group::write_recovered_group(last_term_and_index, id, peer, &successor, batch);
         self.create_replica_over_existing_rows(shard, None);
         invariant!(

@@ -18,7 +18,6 @@ use bytes::Bytes;
 use crate::{
     engine::{EngineError, View},
     invariant::invariant,
-    planted,
     probe::probe,
     raft::{ApplyState, Group, ProposalOutcome},
     shard::{Command, KvMachine, Reply, RowHeader, ShardStats, find_split_key_near},
@@ -271,7 +270,6 @@ impl PendingSplits {
             return Err(Refusal::unavailable(format!("{shard} is already being split")));
         }
         let has_unconfirmed_merge = machine.has_unconfirmed_merge();
-        planted!(SplitBeforeMergeIsConfirmed, let has_unconfirmed_merge = false);
         if has_unconfirmed_merge {
             return Err(Refusal::overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
@@ -496,7 +494,6 @@ impl PendingSplits {
             return Ok(None);
         }
         let (left, epoch, (new, replicas)) = (scan.stats.minus(*changed), job.epoch, ids.clone());
-        planted!(CountChangesTwice, let left = scan.stats);
         (job.stage, job.stage_timer_started_at) = (SplitStage::Splitting(new), cx.now);
         let is_pinned = job.is_boundary_pinned;
         cx.pending_output.trace_events.push(TraceEvent::SplitProposed { shard });

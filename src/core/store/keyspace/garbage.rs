@@ -15,7 +15,6 @@ use bytes::Bytes;
 
 use crate::{
     engine::{Batch, EngineError, Table, View},
-    planted,
     store::budget::{CycleWorkBudget, delete_within_budget},
     stored::garbage::{GarbageOrigin, encode_garbage_key, parse_garbage_key},
     types::{KeyRange, ReplicaId, ShardId},
@@ -68,7 +67,6 @@ impl GarbageRanges {
     /// the node restarts before the snapshot completes, it deletes the rows as ordinary garbage, whichever MatrixKV
     /// release it then runs.
     pub fn mark_snapshot_unfinished(shard: ShardId, range: &KeyRange, batch: &mut Batch) {
-        planted!(KeepUnfinishedRows, return);
         batch.put(Table::Garbage, encode_garbage_key(shard, GarbageOrigin::UnfinishedSnapshot), encode(range).into());
     }
 
@@ -216,7 +214,6 @@ impl GarbageRanges {
         }
         self.sweep_cursor = None;
         self.ranges.remove(&owner);
-        planted!(OverlappedDestroy, return Ok(()));
         batch.delete(Table::Garbage, encode_garbage_key(owner.0, owner.1));
         Ok(())
     }

@@ -45,7 +45,7 @@ use super::{
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
     invariant::invariant,
-    log, planted,
+    log,
     probe::probe,
     raft::Group,
     shard::{KvMachine, erase_sessions},
@@ -318,16 +318,6 @@ impl Store {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
             let must_keep = self.jobs.quorum_loss_recoveries.needs_rows_of(shard);
-            planted!(ReadAfterRemoval, let must_keep = {
-                // This bug is injected only to test the simulator's checks: keep the removed replica, and let it serve
-                // reads, until a newer replica replaces it.
-                must_keep
-                    || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
-                        let is_new = !self.was_destroyed(shard, replica);
-                        self.replica_lifecycle.min_replica_ids.insert(shard, ReplicaId(replica.0 + 1));
-                        is_new
-                    })
-            });
             let is_quarantined = self.replicas.is_in_state(shard, StateKind::Quarantined);
             if must_keep && !is_quarantined {
                 self.replicas.transition_active_replica(shard, |open| match open.group.machine() {
@@ -422,7 +412,6 @@ impl Store {
 
     /// Returns whether `replica`, or a newer replica of `shard`, was destroyed on this store.
     pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        planted!(RecreateDestroyedReplica, return false);
         self.replica_lifecycle.min_replica_ids.get(&shard).is_some_and(|min_next| replica < *min_next)
     }
 

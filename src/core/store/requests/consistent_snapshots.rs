@@ -26,7 +26,6 @@ use super::{
 use crate::{
     engine::{EngineError, View},
     invariant::invariant,
-    planted,
     probe::probe,
     store::{
         Send, StoreReady, Ticket,
@@ -417,10 +416,6 @@ impl ConsistentSnapshots {
             "consistent snapshot {id} has shards before its Resume step"
         );
         snapshot.awaiting_leader_confirmation = confirming;
-        planted!(ConsistentSnapshotWithoutQuorum, {
-            let unconfirmed = std::mem::take(&mut snapshot.awaiting_leader_confirmation).into_values();
-            snapshot.shard_views.extend(unconfirmed.map(|shard_view| (shard_view.range.start.clone(), shard_view)));
-        });
         if snapshot.awaiting_leader_confirmation.is_empty() {
             return Some(snapshot.shard_ranges_reply());
         }

@@ -7,7 +7,6 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{consistent_snapshots::SnapshotPurpose, waiting::PendingDataRequest};
 use crate::{
     engine::{EngineError, ReadBlockingMode, View},
-    planted,
     probe::probe,
     store::{Send, Store, Ticket, io::PageResponse, lifecycle::replica::Replica, readers::job::ReadOutput},
     wire::{ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, Op, TxnOp},
@@ -172,14 +171,9 @@ impl Store {
             let token = self.cx.proposal_tokens.issue();
             let is_same = candidate.is_log_unchanged(&self.replicas);
             probe!(ConsistentSnapshots, !is_same, "the log of a shard changes during the pause of a cut");
-            planted!(ConsistentSnapshotWithChangedLog, let is_same = true);
             if !is_same {
                 continue;
             }
-            planted!(ConsistentSnapshotWithoutQuorum, {
-                confirming.insert(token, candidate);
-                continue;
-            });
             let accepted = self.with_group(shard, |group| {
                 group.allow_leadership_checks();
                 group.queue_linearizable_read(token, false)
@@ -214,7 +208,6 @@ impl Store {
         while self.may_read_pinned_page()
             && let Some((request, pinned)) = self.jobs.consistent_snapshots.next_page_request()
         {
-            planted!(ConsistentSnapshotReadsLatest, let pinned = Some(view.clone()));
             if let Some(page) =
                 self.jobs.consistent_snapshots.begin_page_read(request, pinned, &mut self.cx.pending_output)
             {

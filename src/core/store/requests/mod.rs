@@ -90,15 +90,6 @@ impl Store {
             return Err(Refusal::deadline_exceeded());
         }
         check_limits(&op, &self.cx.config)?;
-        planted!(ResumeLostExport, let op = {
-            // If the store no longer holds the point-in-time view that an export reads from, treat a request for a
-            // later page as the first page of a new export.
-            let mut op = op;
-            if let Op::Export { view, .. } = &mut op {
-                *view = view.filter(|held| self.jobs.exports.has_view(*held, &self.cx));
-            }
-            op
-        });
         if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
             return self.jobs.exports.queue_page_request(ticket, view, from, bytes_max, &mut self.cx);
         }
@@ -116,8 +107,6 @@ impl Store {
             });
         };
         let is_stale = descriptor.epoch.version != epoch_version || !descriptor.range.contains(op.key());
-        planted!(DropRangeCheck if op.is_read(), let is_stale = false);
-        planted!(ReadAcrossSplit if op.is_read() && epoch_version + 1 == descriptor.epoch.version, let is_stale = false);
         if is_stale {
             let routes = self.routes_for_misrouted_key(Some(descriptor), op.key());
             invariant!(
@@ -128,7 +117,6 @@ impl Store {
             return Err(RefusalCause::StaleEpoch(routes).into());
         }
         let is_removed = descriptor.peer(group.replica()).is_none();
-        planted!(ReadAfterRemoval, let is_removed = false);
         if is_removed {
             let (_, term) = group.publishable_leader_and_term();
             return Err(RefusalCause::NotLeader(Box::new(ShardRoute {
@@ -139,8 +127,6 @@ impl Store {
             .into());
         }
         let is_merging = self.is_merging(shard);
-        planted!(FrozenReads if op.is_read(), let is_merging = false);
-        planted!(FrozenWrites | FrozenShardAbsorbsNeighbour if !op.is_read(), let is_merging = false);
         if is_merging {
             probe!(Routing, "a request reaches a shard that is being merged");
             return Err(Refusal::unavailable(format!("{shard} is being merged into the shard before it")));
@@ -294,9 +280,6 @@ impl Store {
         let is_active = self.replicas.active(shard).is_some();
         let may_ask_leader = may_ask_leader && is_active;
         let is_local = request.wait_state == RequestWaitState::LocalRead && is_active;
-        planted!(ReadAfterRemoval, let is_local = {
-            is_local || self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()))
-        });
         let accepted = self.with_group(shard, |group| {
             group.allow_leadership_checks();
             if is_local { group.queue_stale_read(token) } else { group.queue_linearizable_read(token, may_ask_leader) }

@@ -17,7 +17,6 @@ use std::{
 use super::read::SCAN_BYTES_MAX;
 use crate::{
     invariant::invariant,
-    planted,
     probe::probe,
     shard::KvMachine,
     store::{Send, StoreReady, Ticket, context::Context, history::KeyChangeHistory, lifecycle::replica::Replicas},
@@ -93,7 +92,6 @@ impl PendingWatchPolls {
             for shard in cx.key_space.shards_in(&requested.range) {
                 let source = sources.machine_and_history(shard, allows_followers);
                 let own = cx.key_space.range_of(shard).and_then(|own| own.intersection(&requested.range));
-                planted!(ServeWatchBeyondRange, let own = own.filter(|_| source.is_none()));
                 let range = own.unwrap_or_else(|| requested.range.clone());
                 known.push(range.clone());
                 let Some((machine, history)) = source else {

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use super::waiting::PendingDataRequest;
 use crate::{
     invariant::invariant,
-    planted,
     probe::probe,
     raft::RejectionReason,
     shard::{Command, KvMachine},
@@ -96,7 +95,6 @@ impl Store {
             op.keys().find(|key| range.contains(key) && **key != lock.owner.primary)
         });
         let locked = proposed.chain(self.replicas[shard].locked_keys(range).next()).map(|key| &key[..]).min();
-        planted!(RangeDeleteIgnoresLock, let locked = None);
         let end = locked.into_iter().chain(first_unscanned).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {

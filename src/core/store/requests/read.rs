@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 use crate::{
     engine::EngineError,
-    planted,
     shard::{
         self, BlockingLock, KeyNotOwned, LinearizableReadBounds, LinearizableReadOutcome, ReadBlocker, ScannedPage,
         ShardView, VersionedValue,
@@ -137,9 +136,6 @@ fn read_key(
     let Ok(row) = shard.row(&read.key)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     let times = context.ttl_timestamps;
     let bounds = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: context.waited_for_txn };
-    planted!(FollowerReadsPastLock if context.replica.group().is_some_and(|group| !group.is_leader()), let bounds = {
-        LinearizableReadBounds { waited_for_txn: row.txn_lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..bounds }
-    });
     let found = match row.into_linearizable_state(bounds) {
         LinearizableReadOutcome::NotLocked(found) | LinearizableReadOutcome::ValueBeforeLock(found) => found,
         LinearizableReadOutcome::Locked(owner) => {

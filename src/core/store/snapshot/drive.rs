@@ -69,7 +69,6 @@ impl Store {
             // The replica is installing a snapshot. Keep acknowledging chunks of that snapshot: without a response, the
             // sender would start a newer one, which would take just as long to install.
             if (*id, header.from) == (chunk.id, chunk.raft_message.from) {
-                planted!(InstallSilently, return);
                 probe!(Snapshots, "the sender of a snapshot hears that its installation goes on");
                 respond(
                     &chunk,

@@ -47,7 +47,6 @@ impl SnapshotInstallRecord {
         batch: &mut Batch,
         budget: &mut CycleWorkBudget,
     ) -> Result<bool, EngineError> {
-        planted!(KeepOldRows, self.ranges_to_clear.clear());
         while let Some(range) = self.ranges_to_clear.first_mut().filter(|_| !budget.is_exhausted()) {
             match delete_within_budget(Table::Data, &range.start, &range.end, batch, budget)? {
                 Some(next) => range.start = next,

@@ -18,7 +18,7 @@ use raft::eraftpb::Message;
 use crate::{
     engine::{Batch, EngineError, ReadBlockingMode, Table, View, staged_row_key},
     invariant::invariant,
-    log, planted,
+    log,
     probe::probe,
     shard::ShardStats,
     store::{
@@ -269,7 +269,6 @@ impl IncomingSnapshots {
             }
             None => self.discard_staged_rows(incoming.staging_id),
         }
-        planted!(KeepRangeOfAbortedSnapshot, return);
         key_space.release_reserved_range(shard);
     }
 

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use super::{TtlScheduler, state::ShardTtlClock};
 use crate::{
-    planted,
     raft::{Group, TimestampedEntry},
     store::{
         context::Context,
@@ -85,7 +84,6 @@ impl TtlScheduler {
     /// Advances the TTL clocks of all shards by `length`, the duration of a process stall that ended at `now`. The
     /// store's own time, such as `now`, does not count the stall.
     pub fn record_process_stall(&mut self, replicas: &mut Replicas, length: Duration, now: Instant) {
-        planted!(TtlsIgnoreProcessPauses, return);
         self.last_stall = Some(ProcessStall { ended_at: now, length });
         for Replica { ttl, .. } in replicas.iter_mut() {
             if let Some(clock) = &mut ttl.clock {

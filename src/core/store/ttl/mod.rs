@@ -123,10 +123,6 @@ impl TtlScheduler {
             shard_time_millis: 1,
             may_have_missed_downtime: false,
         });
-        planted!(
-            UseNodeClockForTtls,
-            *clock = ShardTtlClock { last_set_at: Instant(1), shard_time_millis: 1, may_have_missed_downtime: false }
-        );
         expiries.ttl_clock_millis = clock.millis_at(cx.now).max(machine.shard_time_millis());
         expiries.expiry_queue_capacity = keys.max(EXPIRY_QUEUE_CAPACITY_MIN).min(EXPIRY_QUEUE_CAPACITY_MAX.get());
         Some((expiries, machine))
@@ -384,7 +380,6 @@ fn scan_expiries_and_locks(
         let row = header.row_without_value;
         if let Some(lock) = row.lock {
             probe!(Ttls, "a leader finds a hold on its walk");
-            planted!(MissLocksOfEarlierLeaders, continue);
             read_trace::report_read_trace(|| ReadTraceEvent::TtlOrLockFound(key.clone().into()));
             locks.push((key.into(), lock.owner));
         } else if let Some(expiry) = row.next_expiry(machine.outage_millis()) {

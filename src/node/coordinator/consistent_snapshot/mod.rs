@@ -25,7 +25,6 @@ use matrixkv_base::{
     buggify::buggify,
     config::Limits,
     mutex::lock,
-    planted,
     probe::probe,
     types::{ClusterVersion, Instant, KeyRange, Order},
     wire::{
@@ -355,7 +354,6 @@ impl ConsistentSnapshotCoordinator {
         let mut committed = BTreeMap::new();
         let mut bytes = 0;
         for ConsistentSnapshotRow { key, mut value_and_ttl_millis, write_lock } in std::mem::take(&mut page.rows) {
-            planted!(ConsistentSnapshotIgnoresPrimaryLock, let write_lock = None);
             if let Some((owner, version)) = write_lock {
                 let effects: &BTreeMap<Bytes, Option<CommittedKeyChange>> = match committed.entry(owner.id) {
                     Entry::Occupied(known) => known.into_mut(),

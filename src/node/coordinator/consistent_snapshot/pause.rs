@@ -7,7 +7,6 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use matrixkv_base::{
     buggify::buggify,
     mutex::lock,
-    planted,
     probe::probe,
     wire::{ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep},
 };
@@ -132,7 +131,6 @@ impl ConsistentSnapshotCoordinator {
             if has_paused || !self.router.is_address_unresponsive(address) {
                 slowest_response = self.router.env().now().since(started_at);
             }
-            planted!(CountLatePause, let has_paused = true);
             if has_paused { &mut paused_store_addresses } else { &mut late }.push(address.clone());
         }
         probe!(ConsistentSnapshots, !late.is_empty(), "a store answers the pause of a cut too late");

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv_base::{planted, probe::probe, types::KeyRange};
+use matrixkv_base::{probe::probe, types::KeyRange};
 
 use super::{
     keyspace_cache::KeyspaceCache,
@@ -239,7 +239,6 @@ impl<'a> KeyspaceView<'a> {
                 return Err(ErrorCause::Compacted.into());
             }
             if keyspace_generation == after.generation {
-                planted!(EtcdReadWithoutLog, return Ok(page));
                 let revision = revision.unwrap_or(view_head.revision);
                 match self.adjust_page_to_revision(&mut page, range, mode, revision, applied_revision, &after).await {
                     Err(error)

@@ -10,7 +10,6 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use matrixkv_base::{
-    planted,
     probe::probe,
     types::{Instant, WriteAttemptHistory},
     wire::{Edit, KeyCondition, Program, Step, StepResult, Ttl, When},
@@ -191,7 +190,6 @@ impl<'a> Committer<'a> {
             .encoded_head_row
             .clone()
             .map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::ValueEquals);
-        planted!(EtcdCommitWithoutConflictCheck, let unchanged = KeyCondition::ExistenceOrVersion(When::Always));
         let mut conditions = vec![(row_keys.head_row_key(), unchanged)];
         if row.is_some() && self.head.is_open_and_never_written() && !self.cache.keyspace_name.is_empty() {
             // Before the first write to a user's own keyspace, check that `ctl etcd give` has not assigned the default

@@ -96,7 +96,6 @@ pub(super) async fn load_leases(
         }
         let handed_over = remaining.get(&id).copied();
         probe!(Etcd, handed_over.is_none() && row.checkpoint.is_some(), "an etcd lease goes on from its checkpoint");
-        planted!(EtcdExpireAtTakeover, let handed_over = Some(Duration::ZERO));
         leases.start_timer(row, handed_over, now);
     }
     Ok(leases)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv_base::{planted, types::ShardId};
+use matrixkv_base::types::ShardId;
 
 use super::group::PipelinedCommand;
 use crate::group_limits::PipelineOrder;
@@ -14,7 +14,6 @@ pub(super) fn split_into_lanes<'a, 'b>(
     commands: &'a [PipelinedCommand<'b>],
     order: PipelineOrder,
 ) -> Vec<Vec<&'a PipelinedCommand<'b>>> {
-    planted!(OvertakeInPipeline, let order = PipelineOrder::PerShard);
     if order == PipelineOrder::PerConnection {
         return vec![commands.iter().collect()];
     }
