@@ -108,7 +108,7 @@ pub(super) struct PendingReads {
     /// failed to confirm some of them.
     needs_read_index_fallback: bool,
     /// The sequence number of the most recent round of read confirmation.
-    pub last_confirmation_round: u64,
+    last_confirmation_round: u64,
 }
 
 impl PendingReads {

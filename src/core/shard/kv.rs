@@ -44,7 +44,7 @@ pub struct KvMachine {
     pub(super) stats: ShardStats,
     pub(super) prepared_split: Option<PreparedSplit>,
     /// A counter that increases with each write. A value's version is the revision at which it was written.
-    pub(crate) revision: u64,
+    pub(super) revision: u64,
     /// The shard time in milliseconds: the latest timestamp of any applied entry. Zero until one has had a timestamp.
     pub(super) shard_time_millis: u64,
     /// A transaction whose number is at most this cannot create its primary lock (the row that decides whether it

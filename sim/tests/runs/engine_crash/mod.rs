@@ -49,7 +49,7 @@ fn a_commit_is_atomic_and_durable() {
     assert!(total(|victim| victim.disk.counters().bytes_lost) > 100_000, "too few bytes were lost");
 }
 
-/// Shows that each rule of the flush is necessary: without it, a crash loses rows or resurrects deleted ones.
+/// Shows that these seeds detect a faulty flush, after which a crash loses rows or resurrects deleted ones.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_bug_in_the_flush_is_found() {

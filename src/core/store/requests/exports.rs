@@ -70,7 +70,7 @@ impl Exports {
 
     /// Returns whether the view `view_id` is still pinned for an export on this store. The id's store and incarnation
     /// must match too, because its number is unique only within one run of one store.
-    pub fn has_view(&self, view_id: PinnedViewId, cx: &Context) -> bool {
+    fn has_view(&self, view_id: PinnedViewId, cx: &Context) -> bool {
         (view_id.store, view_id.incarnation) == (cx.store_id, cx.incarnation)
             && self.in_progress.contains_key(&view_id.number)
     }
