@@ -301,8 +301,7 @@ impl<E: Env> LockTask<E> {
     /// Sets the time until which this program considers the lock held: the time at which the request was `sent`, plus
     /// the TTL, minus a safety margin.
     fn extend_lock_validity(&self, sent: Instant) {
-        let until = sent + (self.ttl - self.ttl / SAFETY_MARGIN_TTL_DIVISOR);
-        *self.valid_until.lock().expect("lock poisoned") = until;
+        *self.valid_until.lock().expect("lock poisoned") = sent + (self.ttl - self.ttl / SAFETY_MARGIN_TTL_DIVISOR);
     }
 
     fn time_left(&self) -> Duration {

@@ -286,7 +286,6 @@ impl Prophet {
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
         let mut operators = std::mem::take(&mut self.leader_state.view_mut().operators);
         let catch_up_timeout = CATCH_UP_TIMEOUT.max(self.heartbeat_save_interval());
-        let is_alive = |store| self.leader_state.view().is_alive(store, self.now);
         let cluster = self.scheduling_view();
         operators.expire(self.now, catch_up_timeout, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
@@ -298,7 +297,7 @@ impl Prophet {
             }
             // The target store has stopped sending heartbeats. The new replica holds nothing of value yet, so choose
             // another store instead of waiting.
-            peer if !is_alive(peer.store) => Some("the target store is silent"),
+            peer if !self.leader_state.view().is_alive(peer.store, self.now) => Some("the target store is silent"),
             peer if cluster.is_some_and(|cluster| cluster.lacks_space_to_catch_up(shard, peer)) => {
                 Some("the disk of the target store is full")
             }

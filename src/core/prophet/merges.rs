@@ -37,8 +37,7 @@ impl Prophet {
     pub(super) fn shards_merged_into(&self, shard: &Shard) -> Vec<MergedAwayShard> {
         let Some(meta) = self.cluster_metadata() else { return Vec::new() };
         let merged = |other: &Shard| has_absorbed(shard, other).then(|| (other.id, other.range.start.clone()));
-        let within = meta.shards_starting_in(&shard.range);
-        within.filter_map(merged).collect()
+        meta.shards_starting_in(&shard.range).filter_map(merged).collect()
     }
 
     /// Returns whether `shard`, which a store has reported, no longer exists because it was merged into another shard.

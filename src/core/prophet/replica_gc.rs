@@ -67,8 +67,7 @@ impl Prophet {
                 // this replica's data.
                 return None;
             }
-            let dropped = self.cluster_metadata()?.start_key_of_dropped_shard(shard);
-            if let Some(start) = dropped {
+            if let Some(start) = self.cluster_metadata()?.start_key_of_dropped_shard(shard) {
                 probe!(Prophet, "a replica of a merged shard asks Prophet");
                 let replica = if replica.is_none() { self.last_allocated_id()? } else { replica };
                 let is_safe = self.may_destroy(replica, report, &KeyRange::of_key(start));

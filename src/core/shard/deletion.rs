@@ -30,14 +30,8 @@ impl KvMachine {
     /// Returns the revision of the latest range tombstone that covers `key`. All versions up to it are deleted.
     #[inline]
     fn tombstone_revision(&self, key: &[u8]) -> Option<u64> {
-        let tombstone = self
-            .merge_and_tombstone_state
-            .as_ref()?
-            .tombstones
-            .iter()
-            .rev()
-            .find(|tombstone| tombstone.range.contains(key))?;
-        Some(tombstone.revision)
+        let tombstones = &self.merge_and_tombstone_state.as_ref()?.tombstones;
+        tombstones.iter().rev().find(|tombstone| tombstone.range.contains(key)).map(|tombstone| tombstone.revision)
     }
 
     /// Returns whether a range tombstone hides the value in this row of `key`.

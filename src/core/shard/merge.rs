@@ -36,8 +36,7 @@ impl KvMachine {
     /// Applies `Freeze`, the first step of a merge. The command is a no-op if the rows have changed since the proposer
     /// measured them, because the merge must carry all of them in one log entry.
     pub(super) fn freeze(&mut self, epoch_version: u64, stats: ShardStats) -> Reply {
-        let is_same = stats == self.stats;
-        if epoch_version != self.shard.epoch.version || !is_same || self.has_deleted_ranges() {
+        if epoch_version != self.shard.epoch.version || stats != self.stats || self.has_deleted_ranges() {
             return Reply::StaleEpoch(self.shard.clone());
         }
         if !std::mem::replace(&mut self.merge_and_tombstone_state_mut().is_frozen, true) {
@@ -66,9 +65,8 @@ impl KvMachine {
 
     /// Returns whether an `Absorb` command would merge `right` into this shard in the current state.
     pub(super) fn can_absorb_right_neighbour(&self, right: &Shard) -> bool {
-        let is_frozen = self.is_frozen();
         let is_next = self.shard.range.end == right.range.start && !right.range.start.is_empty();
-        is_next && !is_frozen && !self.has_absorbed(right)
+        is_next && !self.is_frozen() && !self.has_absorbed(right)
     }
 
     /// Applies `Absorb`, which merges the `frozen` right neighbour into this shard. `time` is this shard's time at

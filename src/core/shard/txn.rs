@@ -196,8 +196,7 @@ impl TxnApplier<'_> {
                 key,
                 key_use.needs_value || id.is_some_and(|(id, id_key)| id_key == key && id.is_stored_in_key_row()),
             )?;
-            let locked = loaded.reply_if_locked();
-            if let Some(locked) = locked {
+            if let Some(locked) = loaded.reply_if_locked() {
                 return Ok(Err(locked));
             }
             let own_id = id.filter(|(_, id_key)| *id_key == key).map(|(id, _)| id);
@@ -385,8 +384,7 @@ impl TxnApplier<'_> {
         let revision = self.machine.revision;
         let mut observed = Vec::with_capacity(rows.len());
         for (loaded, (_, key_use)) in rows.iter_mut().zip(&keys) {
-            let must_lock = loaded.row.lock.is_none();
-            if must_lock {
+            if loaded.row.lock.is_none() {
                 let lock = RowLock {
                     owner: owner.clone(),
                     reserved_version: key_use.may_write.then_some(revision),
@@ -408,8 +406,7 @@ impl TxnApplier<'_> {
 
     fn commit_at_primary(&mut self, owner: LockOwner, keys_to_unlock: KeysToUnlock) -> Result<TxnReply, EngineError> {
         let mut primary = self.load_row(&owner.primary, true)?;
-        let is_locked = primary.is_locked_by(owner.id);
-        if !is_locked {
+        if !primary.is_locked_by(owner.id) {
             probe!(Transactions, "a decision finds no anchor");
             return Ok(TxnReply::NoPrimaryLock);
         }

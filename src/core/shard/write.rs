@@ -134,10 +134,9 @@ impl KvMachine {
             if !before.recent_writes.is_empty() {
                 before = self.load_row(&key, true, batch)?.0;
             }
-            let is_locked = before.lock.is_some();
             // Do not remove an expired key while a transaction has locked it. When the lock is released, the leader is
             // told the key's expiry time again, and retries the removal.
-            if is_locked {
+            if before.lock.is_some() {
                 probe!(Writes, "the removal of an expired key meets a hold");
                 continue;
             }

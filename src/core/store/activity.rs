@@ -132,8 +132,8 @@ impl LoadMeter {
             let unchanged =
                 replica.idle_period.filter(|period| period.last_seen_stats.is_none_or(|before| before == stats));
             let idle_since = unchanged.map_or(cx.now, |period| period.idle_since);
-            let is_pinned = machine.is_start_boundary_pinned();
-            let is_unmergeable = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
+            let is_unmergeable =
+                machine.is_start_boundary_pinned() || machine.shard().range.start.is_empty() || merge_after.is_zero();
             if replica.is_leader()
                 && !is_unmergeable
                 && !machine.has_pending_merge_or_deletion()

@@ -423,10 +423,9 @@ fn repair_state_from_replies(replies: &[Option<DiskReply>], own: u64) -> RepairS
     let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoRowCopy { applied, has_other_row } if applied > own || applied == own && has_other_row);
     let has_none =
         |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::CopyIsCorrupt | DiskReply::NoRowCopy { .. }));
-    let is_lost = replies.iter().all(has_none);
     if replies.iter().flatten().any(is_ahead) {
         RepairState::Superseded
-    } else if is_lost {
+    } else if replies.iter().all(has_none) {
         RepairState::Lost
     } else {
         RepairState::SearchingForIntactCopy

@@ -165,9 +165,7 @@ impl ProphetTask {
     /// address, because the sender considers this node a member. Requests are rejected.
     pub(super) fn handle_input_without_prophet(&self, input: Input) -> Option<String> {
         let (ticket, reply) = match input {
-            Input::Raft { from, .. } => {
-                return from.map(|member| member.peer_address);
-            }
+            Input::Raft { from, .. } => return from.map(|member| member.peer_address),
             Input::Request { ticket, .. } => (ticket, Response::Prophet(ProphetReply::NotLeader(None))),
             Input::Join { ticket, .. } => {
                 (ticket, Response::Join(JoinReply::RetryLater("Prophet has not started on this node yet".into())))

@@ -256,11 +256,7 @@ impl TxnCleanupWorker {
         }
         self.router.env().sleep(PRIMARY_REMOVAL_DELAY).await;
         buggify!(Transactions, "txn-primary-removal-late");
-        let primaries = std::mem::take(&mut *lock(&self.primary_locks_to_remove));
-        self.remove_primary_locks(primaries).await
-    }
-
-    async fn remove_primary_locks(&self, mut primaries: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
+        let mut primaries = std::mem::take(&mut *lock(&self.primary_locks_to_remove));
         primaries.sort_unstable();
         primaries.dedup_by(|(a, _), (b, _)| a == b);
         self.release_locks(&primaries, TxnOp::RemovePrimaryLocks).await

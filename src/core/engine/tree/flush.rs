@@ -435,7 +435,9 @@ impl Flush {
             return Ok(false);
         }
         tree.last_flush_replaced_bytes = self.replaced_page_bytes;
-        tree.file_rewrite.iter().try_for_each(|rewrite| rewrite.write_to_new_file(&self.rows, &self.base_tables))?;
+        if let Some(rewrite) = &tree.file_rewrite {
+            rewrite.write_to_new_file(&self.rows, &self.base_tables)?;
+        }
         let tables = FlushedTables::open(&tree.database, remaining.clone(), self.base_tables.value_log.clone())?;
         tree.install_flushed_tables(tables, free);
         Ok(true)

@@ -388,8 +388,7 @@ impl Tree {
         if let CheckpointReason::Startup { tree_rows_max } = reason {
             flush.btree_row_writes_max = tree_rows_max;
         }
-        let must_collect = matches!(reason, CheckpointReason::OversizedBatch);
-        if must_collect {
+        if matches!(reason, CheckpointReason::OversizedBatch) {
             flush.select_extents_for_gc(self);
         }
         flush.run_to_completion(self)

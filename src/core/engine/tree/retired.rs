@@ -47,8 +47,7 @@ impl StoragePendingRelease {
     /// `extents` lists the regions of the value log that the new version no longer needs, each with its file offset and
     /// the first version that could read it.
     pub fn retire_tree_version(&mut self, tables: &Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
-        let tables = Arc::downgrade(tables);
-        self.tables_by_tree_version.insert(self.current_version, tables);
+        self.tables_by_tree_version.insert(self.current_version, Arc::downgrade(tables));
         self.current_version = self.current_version.next();
         self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));
     }

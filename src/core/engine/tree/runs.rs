@@ -65,8 +65,7 @@ pub fn load_deferred_rows(
     for chunk in table.iter()? {
         let (key, chunk) = chunk?;
         let (flush, nth) = key.value();
-        let has_slice = nth == END_MARKER_CHUNK;
-        if has_slice {
+        if nth == END_MARKER_CHUNK {
             flushes_with_slice.push(flush);
         }
         if nth.is_multiple_of(READ_AHEAD_CHUNKS) && chunk.value().len() == RUN_CHUNK_BYTES.get() {

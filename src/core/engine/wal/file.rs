@@ -327,8 +327,7 @@ impl WalFile {
     /// Syncs the active segment, and switches to the other one, whose batches must already be in redb.
     pub fn switch_segment(&mut self) -> io::Result<()> {
         probe!(Engine, !self.is_synced, "a segment ends with batches that are not synced");
-        let must_sync = !self.is_synced;
-        self.write(must_sync)?;
+        self.write(!self.is_synced)?;
         (self.active_segment_index, self.offset) = (1 - self.active_segment_index, 0);
         Ok(())
     }

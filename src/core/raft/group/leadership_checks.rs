@@ -46,10 +46,11 @@ impl<M: Machine> Group<M> {
     /// raft-rs.
     pub(super) fn can_bypass_read_index(&self) -> bool {
         let raft = &self.raft;
-        let is_quorum = || self.forms_quorum_with(&[ReplicaId(raft.leader_id)]);
         let may_request = match raft.state {
             StateRole::Leader => self.read_index().is_some(),
-            StateRole::Follower => raft.leader_id != raft::INVALID_ID && is_quorum(),
+            StateRole::Follower => {
+                raft.leader_id != raft::INVALID_ID && self.forms_quorum_with(&[ReplicaId(raft.leader_id)])
+            }
             _ => false,
         };
         planted!(ReadWithoutQuorum if self.is_leader(), return false);

@@ -215,8 +215,7 @@ impl<M: Machine> Group<M> {
         // replica would request votes from replicas that no longer exist. A batch in which the state machine emitted
         // events for the store must be synced too, because the store handles each event only once.
         let changes_only_rows = out.events.is_empty() && !changes_members && !has_unapplied_conf_change;
-        let must_sync = ready.must_sync();
-        if changes_only_rows && !batch_must_sync && !must_sync {
+        if changes_only_rows && !batch_must_sync && !ready.must_sync() {
             batch.skip_sync();
         } else if changes_only_rows
             && !batch_must_sync

@@ -19,7 +19,7 @@ use crate::{
         keyspace::KeySpace,
         lifecycle::replica::{Replica, ReplicaState, Replicas},
     },
-    types::{Peer, ReplicaId, Shard, ShardId, StoreId, TraceEvent},
+    types::{ReplicaId, Shard, ShardId, StoreId, TraceEvent},
     wire::{DataReply, FrozenShard, RaftMessage, RangeReply, Refusal},
 };
 
@@ -92,8 +92,7 @@ impl Replica {
         let Shard { epoch, peers, .. } = merged;
         let versions = self.member_epoch_versions.get_or_insert_default();
         let has_applied = |replica: &ReplicaId| versions.get(replica).is_some_and(|version| *version >= epoch.version);
-        let lags = |peer: &Peer| peer.store != leader && !has_applied(&peer.replica);
-        !peers.iter().any(lags)
+        peers.iter().all(|peer| peer.store == leader || has_applied(&peer.replica))
     }
 }
 
@@ -137,10 +136,11 @@ impl RangeTakeoverChecker<'_> {
             }
             _ => None,
         };
-        let is_old = |version: u64| version <= right.epoch.version;
         let mut owners = self.key_space.shards_in(&right.range);
-        owners
-            .retain(|owner| version(*owner).is_some_and(is_old) && !self.quorum_loss_recoveries.needs_rows_of(*owner));
+        owners.retain(|owner| {
+            version(*owner).is_some_and(|version| version <= right.epoch.version)
+                && !self.quorum_loss_recoveries.needs_rows_of(*owner)
+        });
         owners
     }
 

@@ -161,8 +161,7 @@ impl Store {
 
     /// Starts the recovery that Prophet ordered. The order is idempotent.
     pub(in crate::store) fn start_shard_recovery(&mut self, recovery: ShardRecoveryCommand) {
-        let live_shard = self.jobs.quorum_loss_recoveries.conflicting_live_shard(&recovery, self.cx.now);
-        if let Some(live_shard) = live_shard {
+        if let Some(live_shard) = self.jobs.quorum_loss_recoveries.conflicting_live_shard(&recovery, self.cx.now) {
             log::warn!(shard = %recovery.shard, %live_shard, "rejected a recovery: its keys belong to a shard that has a leader");
             return;
         }

@@ -269,8 +269,7 @@ impl PendingSplits {
         if self.jobs.contains_key(&shard) {
             return Err(Refusal::unavailable(format!("{shard} is already being split")));
         }
-        let has_unconfirmed_merge = machine.has_unconfirmed_merge();
-        if has_unconfirmed_merge {
+        if machine.has_unconfirmed_merge() {
             return Err(Refusal::overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
         if is_boundary_pinned {

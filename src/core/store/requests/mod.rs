@@ -126,8 +126,7 @@ impl Store {
             }))
             .into());
         }
-        let is_merging = self.is_merging(shard);
-        if is_merging {
+        if self.is_merging(shard) {
             probe!(Routing, "a request reaches a shard that is being merged");
             return Err(Refusal::unavailable(format!("{shard} is being merged into the shard before it")));
         }
