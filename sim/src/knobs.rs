@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-pub use clients::{Clients, Mix, USUAL_ANSWER};
+pub use clients::{Clients, Mix, USUAL_LATENCY};
 pub use last_fault::LastFault;
 pub use lasting_fault::{Keeper, LastingFault};
 use matrixkv::types::{ClusterVersion, Rng};
@@ -66,11 +66,11 @@ const TURN_MAX: Duration = Duration::from_micros(200);
 
 /// The defaults of the knobs `compact-bytes`, `journal-bytes-max` and `requests-max`.
 const LOG_BYTES: u64 = 16 << 20;
-const JOURNAL_BYTES: u64 = 1 << 20;
+const WAL_BYTES: u64 = 1 << 20;
 const REQUESTS_MAX: u64 = 4096;
 
 /// The smallest WAL size with which transactions meet their deadline.
-const TRIAL_JOURNAL_BYTES: u64 = 128 << 10;
+const TRIAL_WAL_BYTES: u64 = 128 << 10;
 
 /// Returns a random generator for one `purpose` of `seed`, independent of those for other purposes.
 pub fn seeded_rng(seed: u64, purpose: &str) -> Rng {
@@ -413,7 +413,7 @@ impl Knobs {
             founding_wait: millis(1000),
             disk_latency: (micros(50), millis(2)),
             disks_used: Vec::new(),
-            journal_bytes_max: JOURNAL_BYTES,
+            journal_bytes_max: WAL_BYTES,
             file_slack_max: 64 << 20,
             scrub_interval: Duration::ZERO,
             disk_stall_max: millis(60_000),
@@ -461,7 +461,7 @@ impl Knobs {
     /// Returns whether the nodes' limits let a cluster without faults serve every request in time. Transactions need a
     /// large enough WAL: if a batch exceeds it, each commit in a lock's wait queue takes several syncs.
     pub fn has_usual_limits(&self) -> bool {
-        let has_short_commits = !self.has_transactions() || self.journal_bytes_max >= TRIAL_JOURNAL_BYTES;
+        let has_short_commits = !self.has_transactions() || self.journal_bytes_max >= TRIAL_WAL_BYTES;
         has_short_commits
             && !thresholds::has_tiny(&self.thresholds)
             && !self.is_overloaded_on_purpose()
@@ -646,7 +646,7 @@ fn address_behind(http: &str, ports: u16) -> String {
 
 /// Returns the longest pause per client at which `clients` clients together send `SPARSE_REQUESTS` per second.
 pub(crate) fn sparse_pause(clients: usize) -> Duration {
-    (Duration::from_secs(1) * clients as u32 / SPARSE_REQUESTS).saturating_sub(USUAL_ANSWER) * 2
+    (Duration::from_secs(1) * clients as u32 / SPARSE_REQUESTS).saturating_sub(USUAL_LATENCY) * 2
 }
 
 #[cfg(test)]

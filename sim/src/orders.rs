@@ -115,7 +115,7 @@ impl<C: Cluster> Orders<C> {
         let (healed, is_healed) = oneshot::channel();
         self.sender.send(Order::Heal(healed)).map_err(|_| "the run is over")?;
         is_healed.await.map_err(|_| "the run is over")?;
-        wait_until_whole(&self.cluster).await
+        wait_until_replicated(&self.cluster).await
     }
 
     /// Waits until the plan is over, then calls [`Self::heal`].
@@ -126,7 +126,7 @@ impl<C: Cluster> Orders<C> {
 }
 
 /// Waits until each shard has its replicas and a leader.
-pub(crate) async fn wait_until_whole(cluster: &impl Cluster) -> Result<(), String> {
+pub(crate) async fn wait_until_replicated(cluster: &impl Cluster) -> Result<(), String> {
     let whole = probe::wait_until_fully_replicated(cluster, cluster.now() + HEALING_MAX).await;
     whole.map(drop).map_err(|why| format!("the cluster is not whole within {}: {why}", show::time(HEALING_MAX)))
 }

@@ -213,10 +213,10 @@ const VALUE_BYTES_MAX: usize = 16 << 20;
 /// Checks that the plan can be run with these knobs.
 pub fn check(knobs: &Knobs, plan: &Plan) -> Result<(), String> {
     check_knobs(knobs)?;
-    let demand = |good: bool, what: &str| if good { Ok(()) } else { Err(what.to_owned()) };
-    demand(plan.heal_at <= plan.end_at, "heal-at: must not be after end-at")?;
-    demand(plan.end_at <= LENGTH_MAX, &format!("end-at: at most {LENGTH_MAX:?}"))?;
-    demand(plan.serving.iter().all(|serving| serving.from < serving.until), "serving: from must be before until")?;
+    let require = |good: bool, what: &str| if good { Ok(()) } else { Err(what.to_owned()) };
+    require(plan.heal_at <= plan.end_at, "heal-at: must not be after end-at")?;
+    require(plan.end_at <= LENGTH_MAX, &format!("end-at: at most {LENGTH_MAX:?}"))?;
+    require(plan.serving.iter().all(|serving| serving.from < serving.until), "serving: from must be before until")?;
     if let Some(liveness) = &plan.liveness {
         check_liveness(knobs, plan, liveness)?;
     }
@@ -224,11 +224,11 @@ pub fn check(knobs: &Knobs, plan: &Plan) -> Result<(), String> {
         timed.fault.check(knobs).map_err(|why| format!("fault {number} ({}): {why}", timed.fault))?;
     }
     for script in plan.scripts.iter().flatten() {
-        demand(script.client < knobs.clients, &format!("client {}: there are {}", script.client, knobs.clients))?;
+        require(script.client < knobs.clients, &format!("client {}: there are {}", script.client, knobs.clients))?;
         for step in &script.asks {
             let good = step.node < knobs.nodes && step.key < knobs.keys;
             let there = format!("there are {} nodes and {} keys", knobs.nodes, knobs.keys);
-            demand(good, &format!("client {}, \"{step}\": {there}", script.client))?;
+            require(good, &format!("client {}, \"{step}\": {there}", script.client))?;
             if let Act::Set(bytes) | Act::SetFor(bytes, _) | Act::SetOnce(bytes) | Act::Append(bytes) | Act::Swap(bytes) =
                 step.act
                 && bytes > VALUE_BYTES_MAX

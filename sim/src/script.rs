@@ -62,7 +62,7 @@ pub struct Step {
 
 /// A recorded request, with its client and its times.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked {
+pub struct SentRequest {
     /// The client's number.
     pub client: usize,
     /// The request.
@@ -85,9 +85,9 @@ pub struct Script {
 
 impl Script {
     /// Returns scripts that replay these requests at about the same times.
-    pub fn of(asked: &[Asked]) -> Vec<Script> {
+    pub fn of(asked: &[SentRequest]) -> Vec<Script> {
         let mut scripts: BTreeMap<usize, (Duration, Script)> = BTreeMap::new();
-        for Asked { client, mut step, began, ended } in asked.iter().copied() {
+        for SentRequest { client, mut step, began, ended } in asked.iter().copied() {
             let new = || (Duration::ZERO, Script { client, asks: Vec::new() });
             let (free_at, script) = scripts.entry(client).or_insert_with(new);
             let waited = began.saturating_sub(*free_at);
@@ -181,10 +181,10 @@ impl From<Step> for String {
 mod tests {
     use super::*;
 
-    fn asked(client: usize, began_ms: u64, ended_ms: u64) -> Asked {
+    fn asked(client: usize, began_ms: u64, ended_ms: u64) -> SentRequest {
         let step = "rest 5ms, think 20ms, node1: get 3".parse().unwrap();
         let (began, ended) = (Duration::from_millis(began_ms), Duration::from_millis(ended_ms));
-        Asked { client, step, began, ended }
+        SentRequest { client, step, began, ended }
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::{Clock, Cpu, KillKind, Net, SimDisk, Trace, WallClock, net, time};
 /// Observes a server's trace events, reads and outgoing messages.
 pub trait Witness: Send + Sync {
     /// Called for each trace event of the server's state machines.
-    fn fact(&self, event: &TraceEvent);
+    fn on_event(&self, event: &TraceEvent);
     /// Called when the server's store acts on rows that it has read.
     fn claim(&self, read: &ReadTraceEvent);
     /// Called when the server hands a message for `address` to its transport.
@@ -191,8 +191,8 @@ impl Network for Host {
 impl Simulator for Host {
     fn observe(&self, event: &TraceEvent) {
         if let Some((now, witness)) = time::now().zip(self.witness()) {
-            self.trace.fact(now, self.node, event);
-            witness.fact(event);
+            self.trace.on_event(now, self.node, event);
+            witness.on_event(event);
         }
     }
 

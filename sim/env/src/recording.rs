@@ -10,7 +10,7 @@ use matrixkv::types::{Incarnation, NodeToken, TraceEvent};
 pub const PIECES_MAX: usize = 1_000_000;
 
 /// The maximum number of recorded trace events. Later ones are only counted.
-pub const FACTS_MAX: usize = 500_000;
+pub const TRACE_EVENTS_MAX: usize = 500_000;
 
 /// An event on a stream: one end wrote bytes, or they arrived at the other end.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ pub struct Recording {
     /// Bytes that were written to streams between nodes, and bytes that arrived.
     pub pieces: Vec<Piece>,
     /// Trace events, each with its time and node.
-    pub facts: Vec<(u64, usize, TraceEvent)>,
+    pub trace_events: Vec<(u64, usize, TraceEvent)>,
     /// State changes, each with its time and node.
     pub states: Vec<(u64, usize, NodeState)>,
     /// The times at which a direction was cut (true) or mended (false).
@@ -66,7 +66,7 @@ impl Recording {
     /// Discards the events of all machines except the first `nodes`.
     pub fn keep_nodes(&mut self, nodes: usize) {
         self.pieces.retain(|Piece { direction: (from, to), .. }| *from.max(to) < nodes);
-        self.facts.retain(|(_, node, _)| *node < nodes);
+        self.trace_events.retain(|(_, node, _)| *node < nodes);
         self.states.retain(|(_, node, _)| *node < nodes);
         self.cuts.retain(|(_, (from, to), _)| *from.max(to) < nodes);
     }
@@ -77,8 +77,8 @@ impl Recording {
     }
 
     /// Records a trace event.
-    pub fn fact(&mut self, at: u64, node: usize, fact: &TraceEvent) {
-        keep(&mut self.facts, FACTS_MAX, (at, node, fact.clone()), &mut self.missing);
+    pub fn on_event(&mut self, at: u64, node: usize, event: &TraceEvent) {
+        keep(&mut self.trace_events, TRACE_EVENTS_MAX, (at, node, event.clone()), &mut self.missing);
     }
 }
 

@@ -45,7 +45,7 @@ enum What {
     Text(&'static str, String),
     /// A template with a `{}` for each number, and the numbers.
     Numbers(&'static str, [u64; NUMBERS_MAX]),
-    Fact(TraceEvent),
+    Event(TraceEvent),
 }
 
 impl Trace {
@@ -105,13 +105,13 @@ impl Trace {
     }
 
     /// Records a trace event that a state machine on `node` reported at `now`.
-    pub fn fact(&self, now: u64, node: usize, fact: &TraceEvent) {
+    pub fn on_event(&self, now: u64, node: usize, event: &TraceEvent) {
         let mut inner = lock(&self.0);
-        fact.hash(&mut inner.hash);
-        if let Some(recording) = inner.active_recording().filter(|_| !fact.is_per_request()) {
-            recording.fact(now, node, fact);
+        event.hash(&mut inner.hash);
+        if let Some(recording) = inner.active_recording().filter(|_| !event.is_per_request()) {
+            recording.on_event(now, node, event);
         }
-        inner.push(now, node, "fact", What::Fact(fact.clone()));
+        inner.push(now, node, "fact", What::Event(event.clone()));
     }
 
     /// Returns the hash of all entries so far.
@@ -156,7 +156,7 @@ impl Display for Entry {
         write!(f, "{:>15.9} n{:<3} ", self.at as f64 / 1e9, self.node)?;
         match &self.what {
             What::Text(kind, text) => write!(f, "{kind} {text}"),
-            What::Fact(fact) => write!(f, "{fact:?}"),
+            What::Event(event) => write!(f, "{event:?}"),
             What::Numbers(words, numbers) => {
                 let mut numbers = numbers.iter();
                 for (place, piece) in words.split("{}").enumerate() {
@@ -194,7 +194,7 @@ mod tests {
     fn entries_read_as_lines() {
         for (trace, lines) in [(Trace::new(), 1), (Trace::with_text(), 3)] {
             trace.record(2, 100, "decides", "to stop");
-            trace.fact(3, 0, &TraceEvent::Decision(matrixkv::types::DecisionKind::Other, "x".into()));
+            trace.on_event(3, 0, &TraceEvent::Decision(matrixkv::types::DecisionKind::Other, "x".into()));
             trace.note(1_500_000_000, 2, "-> node{}, {} bytes", [3, 77]);
             assert_eq!(trace.last_entry().unwrap(), "    1.500000000 n2   -> node3, 77 bytes");
             assert_eq!(trace.text().lines().count(), lines);

@@ -23,7 +23,7 @@ use crate::{
     fault::{CutAll, Fault, LostAnswers},
     interrupt,
     knobs::Knobs,
-    orders::{Orders, wait_until_whole},
+    orders::{Orders, wait_until_replicated},
     plan::{Plan, Profile, Timed},
     record::lock,
     run::is_quick_build,
@@ -93,7 +93,7 @@ async fn course(
     tokio::select! {
         biased;
         _ = interruption() => return Ok(None),
-        whole = wait_until_whole(cluster) => whole?,
+        whole = wait_until_replicated(cluster) => whole?,
     }
     *cluster.client_links() = Some(ClientLinks::default());
     let (orders, obey) = Orders::start::<Tasks>(cluster, plan);

@@ -43,15 +43,15 @@ pub async fn course(cluster: &ProcessCluster, options: &Options, store: &Foreign
 
 /// Returns an error if the store served too few requests for the run's verdict to be meaningful, or if it accepts no
 /// writes after a run that did not otherwise fail.
-pub fn demand_service(report: &Report, store: &ForeignStore, takes_writes: bool) -> Result<(), String> {
+pub fn require_service(report: &Report, store: &ForeignStore, takes_writes: bool) -> Result<(), String> {
     // If no read ever found a value, the target file is more likely at fault than the store.
     let least = if report.verdict() == Verdict::Failed { 1 } else { DONE_MIN };
-    demand(least, &report.recorded.as_ref().expect("such a run is recorded").history, store).map_err(
-        |why| match report.violations.first() {
+    require(least, &report.recorded.as_ref().expect("such a run is recorded").history, store).map_err(|why| {
+        match report.violations.first() {
             Some(violation) => format!("{why}\nif the target file is right: {violation}"),
             None => why,
-        },
-    )?;
+        }
+    })?;
     if !takes_writes && report.verdict() != Verdict::Failed {
         let last = store.last_failure().unwrap_or_default();
         return Err(format!(
@@ -125,7 +125,7 @@ async fn wait_until_ready(cluster: &ProcessCluster, store: &ForeignStore) -> Res
 
 /// Returns an error unless at least `least` writes succeeded and as many reads found a value. A history with hardly any
 /// successful operations is trivially linearizable, and proves nothing.
-fn demand(least: usize, history: &[Event], store: &ForeignStore) -> Result<(), String> {
+fn require(least: usize, history: &[Event], store: &ForeignStore) -> Result<(), String> {
     let done = |event: &&Event| event.event_type == EventType::Ok;
     let (reads, writes): (Vec<_>, Vec<_>) = history.iter().filter(done).partition(|event| event.f == Function::Get);
     let found = reads.iter().filter(|event| event.value != Value::Text(None)).count();

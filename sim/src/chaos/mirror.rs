@@ -152,17 +152,17 @@ impl Mirror {
                 return;
             }
             let boundary = format!("{key}{end}");
-            self.programs.demand(|| self.programs.reshape(path, &boundary)).await;
+            self.programs.require(|| self.programs.reshape(path, &boundary)).await;
             self.programs.write_some(&mut rng).await;
         }
     }
 
     /// Writes some more keys, and reports a violation unless the mirror converges to the cluster's contents.
-    pub async fn judge(self) {
+    pub async fn check(self) {
         let cluster = &self.programs.cluster;
         self.programs.write_some(&mut seeded_rng(cluster.seed(), "last writes of the mirror")).await;
         cluster.sleep(TTL_MAX).await;
-        self.programs.demand(|| self.programs.compare()).await;
+        self.programs.require(|| self.programs.compare()).await;
         self.watcher.abort();
     }
 }
@@ -299,7 +299,7 @@ impl Programs {
     }
 
     /// Retries `step` until it succeeds, and reports a violation on timeout.
-    async fn demand<F: Future<Output = Result<(), String>>>(&self, step: impl Fn() -> F) {
+    async fn require<F: Future<Output = Result<(), String>>>(&self, step: impl Fn() -> F) {
         if let Err(why) = retry(&self.cluster, self.cluster.now() + STEP_TIMEOUT, RETRY_PAUSE, step).await {
             self.fail(&why);
         }

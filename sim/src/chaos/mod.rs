@@ -45,13 +45,13 @@ pub use self::{
 use crate::{
     check::Invariant,
     cluster::Cluster,
-    course::{demand_full_replication, read_all, under_faults},
+    course::{read_all, require_full_replication, under_faults},
     fault::Breakable,
     foreign::Protocol,
     interrupt,
     knobs::Knobs,
     plan::Plan,
-    run::{Recorded, Report, Verdict, judge},
+    run::{Recorded, Report, Verdict, check},
     target::Target,
 };
 
@@ -129,9 +129,9 @@ pub fn run(options: &Options) -> Result<Finished, String> {
     })?;
     let report = report(&cluster, options);
     if let Some((store, takes_writes)) = cluster.foreign().zip(takes_writes) {
-        foreign::demand_service(&report, &store, takes_writes)?;
+        foreign::require_service(&report, &store, takes_writes)?;
     } else if let Some(store) = cluster.foreign().filter(|_| report.verdict() == Verdict::Failed)
-        && let Err(why) = foreign::demand_service(&report, &store, true)
+        && let Err(why) = foreign::require_service(&report, &store, true)
     {
         // Only print the problem. An interrupted run keeps its files, but its violation may be caused by a wrong target
         // file.
@@ -185,7 +185,7 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<(), Strin
     cluster.begin_plan();
     cluster.begin().await?;
     let mirror = (!knobs.old_builds).then(|| Mirror::start(cluster, plan.heal_at));
-    let convergence = demand_full_replication(cluster);
+    let convergence = require_full_replication(cluster);
     let converged = under_faults::<nemesis::Tasks, _>(cluster, plan, convergence).await?;
     if converged && read_all(cluster, 0, "all nodes are up").await {
         if let Some(mirror) = &mirror {
@@ -193,7 +193,7 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<(), Strin
         }
         lose_a_leader(cluster).await;
         if let Some(mirror) = mirror {
-            mirror.judge().await;
+            mirror.check().await;
         }
     }
     cluster.stop_all().await;
@@ -225,9 +225,9 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
     let history = record.take_history();
     let mut reached = plan.clone();
     if interrupt::is_interrupted() {
-        reached.serving.retain(|demand| demand.until <= simulated);
+        reached.serving.retain(|require| require.until <= simulated);
     }
-    judge(knobs, &reached, record, &history, simulated);
+    check(knobs, &reached, record, &history, simulated);
     let report = Report::new(knobs.clone(), plan.clone(), bug, record, simulated);
     let (recording, faults) = (cluster.take_recording(), record.observer.reporter().faults());
     Report { recorded: Some(Recorded { recording, faults, history, ..Recorded::default() }), ..report }

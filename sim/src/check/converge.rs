@@ -16,7 +16,7 @@ use crate::{knobs::zone, show};
 
 /// The converged state that every node must report.
 #[derive(Clone, Debug)]
-pub struct Demand {
+pub struct Requirement {
     /// `max-replicas`.
     pub replicas: usize,
     /// Whether one store has permanently lost its data directory, and its replicas are not replaced.
@@ -28,14 +28,14 @@ pub struct Demand {
 }
 
 /// Checks the `GET /shards` responses of all live nodes, and describes the first problem. Only the first
-/// [`Demand::views`] responses list all shards.
-pub fn judge(demand: &Demand, answers: &BTreeMap<usize, Shards>) -> Result<(), String> {
+/// [`Requirement::views`] responses list all shards.
+pub fn check(require: &Requirement, answers: &BTreeMap<usize, Shards>) -> Result<(), String> {
     let live: Live = answers.iter().map(|(node, answer)| (answer.store_id, *node)).collect();
     if live.len() < answers.len() || live.contains_key(&0) {
         return Err(format!("{} nodes have only {}", answers.len(), stores(&live, live.keys())));
     }
-    answers.iter().take(demand.views).try_for_each(|(node, answer)| {
-        check_answer(demand, &live, answer).map_err(|why| format!("according to node{node}: {why}"))
+    answers.iter().take(require.views).try_for_each(|(node, answer)| {
+        check_response(require, &live, answer).map_err(|why| format!("according to node{node}: {why}"))
     })
 }
 
@@ -50,11 +50,11 @@ fn stores<'a>(live: &Live, stores: impl IntoIterator<Item = &'a u64>) -> String 
     }))
 }
 
-fn check_answer(demand: &Demand, live: &Live, answer: &Shards) -> Result<(), String> {
+fn check_response(require: &Requirement, live: &Live, answer: &Shards) -> Result<(), String> {
     let shards = answer.all();
     check_cover(shards)?;
     shards.iter().try_for_each(|shard| {
-        check_shard(demand, live, shard).map_err(|why| format!("{}: {why}", ShardId(shard.shard_id)))
+        check_shard(require, live, shard).map_err(|why| format!("{}: {why}", ShardId(shard.shard_id)))
     })
 }
 
@@ -73,7 +73,7 @@ fn check_cover(shards: &[Shard]) -> Result<(), String> {
     Err(format!("the shards do not cover all keys once, their ranges are {}", show::list(described)))
 }
 
-fn check_shard(demand: &Demand, live: &Live, shard: &Shard) -> Result<(), String> {
+fn check_shard(require: &Requirement, live: &Live, shard: &Shard) -> Result<(), String> {
     let on = |replicas: &[&Replica]| stores(live, replicas.iter().map(|replica| &replica.store_id));
     let (learners, voters): (Vec<_>, Vec<_>) = shard.replicas.iter().partition(|replica| replica.learner);
     let leaders: Vec<_> = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leader).collect();
@@ -91,10 +91,10 @@ fn check_shard(demand: &Demand, live: &Live, shard: &Shard) -> Result<(), String
     if homes.len() != voters.len() {
         return Err(format!("two of its voters are on one store: {}", on(&voters)));
     }
-    if gone.len() > usize::from(demand.lost_store) {
+    if gone.len() > usize::from(require.lost_store) {
         return Err(format!("it has voters on {}, of which {} does not run", on(&voters), on(&gone)));
     }
-    let expected = demand.replicas.min(live.len() + gone.len());
+    let expected = require.replicas.min(live.len() + gone.len());
     if voters.len() != expected || !learners.is_empty() {
         let learners = if learners.is_empty() { String::new() } else { format!(", and learners on {}", on(&learners)) };
         return Err(format!("it should have {expected} voters, and has voters on {}{learners}", on(&voters)));
@@ -103,7 +103,7 @@ fn check_shard(demand: &Demand, live: &Live, shard: &Shard) -> Result<(), String
     if !gone.is_empty() {
         return Ok(());
     }
-    let zones = |nodes: Vec<&usize>| nodes.into_iter().map(|node| zone(*node, demand.zones)).collect::<BTreeSet<_>>();
+    let zones = |nodes: Vec<&usize>| nodes.into_iter().map(|node| zone(*node, require.zones)).collect::<BTreeSet<_>>();
     let used = zones(homes.iter().filter_map(|store| live.get(store)).collect()).len();
     let possible = zones(live.values().collect()).len().min(expected);
     if used < possible {
@@ -128,17 +128,17 @@ mod tests {
         Replica { replica_id, store_id, role, ..Replica::default() }
     }
 
-    fn judge_replicas(replicas: &[Replica], nodes: u64, lost_store: bool) -> Result<(), String> {
-        judge(&Demand { replicas: 3, lost_store, views: usize::MAX, zones: 0 }, &answers(replicas, nodes))
+    fn check_replicas(replicas: &[Replica], nodes: u64, lost_store: bool) -> Result<(), String> {
+        check(&Requirement { replicas: 3, lost_store, views: usize::MAX, zones: 0 }, &answers(replicas, nodes))
     }
 
     #[test]
     fn three_voters_on_live_stores_and_a_leader_are_fine() {
         let full = [replica(10, 1, Follower), replica(11, 2, Leader), replica(12, 4, Follower)];
-        assert_eq!(judge_replicas(&full, 4, false), Ok(()));
-        assert!(judge_replicas(&full, 3, false).unwrap_err().contains("store-4 does not run"));
-        assert_eq!(judge_replicas(&full, 3, true), Ok(()));
-        let described = judge_replicas(&full[..2], 4, false).unwrap_err();
+        assert_eq!(check_replicas(&full, 4, false), Ok(()));
+        assert!(check_replicas(&full, 3, false).unwrap_err().contains("store-4 does not run"));
+        assert_eq!(check_replicas(&full, 3, true), Ok(()));
+        let described = check_replicas(&full[..2], 4, false).unwrap_err();
         assert!(
             described.contains("should have 3 voters, and has voters on store 1 (node0) and store 2 (node1)"),
             "{described}"
@@ -148,28 +148,28 @@ mod tests {
     #[test]
     fn no_leader_or_two_voters_on_a_store_are_reported() {
         let leaderless = [replica(10, 1, Follower), replica(11, 2, Follower), replica(12, 3, Follower)];
-        assert!(judge_replicas(&leaderless, 4, false).unwrap_err().contains("0 leaders"));
+        assert!(check_replicas(&leaderless, 4, false).unwrap_err().contains("0 leaders"));
         let crowded = [replica(10, 1, Leader), replica(11, 2, Follower), replica(12, 2, Follower)];
-        assert!(judge_replicas(&crowded, 4, false).unwrap_err().contains("one store"));
+        assert!(check_replicas(&crowded, 4, false).unwrap_err().contains("one store"));
     }
 
     #[test]
     fn voters_that_could_be_further_apart_are_reported() {
         let full = [replica(10, 1, Follower), replica(11, 2, Leader), replica(12, 4, Follower)];
-        let judge = |nodes, zones| {
-            judge(&Demand { replicas: 3, lost_store: false, views: usize::MAX, zones }, &answers(&full, nodes))
+        let check = |nodes, zones| {
+            check(&Requirement { replicas: 3, lost_store: false, views: usize::MAX, zones }, &answers(&full, nodes))
         };
-        assert_eq!(judge(5, 0), Ok(()));
-        assert_eq!(judge(5, 2), Ok(()));
+        assert_eq!(check(5, 0), Ok(()));
+        assert_eq!(check(5, 2), Ok(()));
         // With three zones, stores 1 and 4 share a zone.
-        assert!(judge(5, 3).unwrap_err().contains("could be in 3"));
-        assert_eq!(judge(4, 4), Ok(()));
+        assert!(check(5, 3).unwrap_err().contains("could be in 3"));
+        assert_eq!(check(4, 4), Ok(()));
     }
 
     #[test]
     fn a_node_that_knows_no_shard_is_reported() {
         let bodies = BTreeMap::from([(0, Shards { store_id: 1, shards: None })]);
-        let demand = Demand { replicas: 3, lost_store: false, views: usize::MAX, zones: 0 };
-        assert!(judge(&demand, &bodies).unwrap_err().contains("do not cover"));
+        let require = Requirement { replicas: 3, lost_store: false, views: usize::MAX, zones: 0 };
+        assert!(check(&require, &bodies).unwrap_err().contains("do not cover"));
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct Members(BTreeMap<(u64, Bytes), (usize, Rows)>);
 
 impl Members {
     /// Compares Prophet's rows on the stopped `node` with those of the nodes checked earlier.
-    pub fn judge(&mut self, node: usize, view: &View) -> Result<Vec<(Invariant, String)>, EngineError> {
+    pub fn check(&mut self, node: usize, view: &View) -> Result<Vec<(Invariant, String)>, EngineError> {
         let Some(group) = view.get(Table::Group, &group_key(ShardId::METADATA))? else { return Ok(Vec::new()) };
         let ApplyState { applied, machine_metadata: machine, .. } = decode(&group)?;
         let own: Rows = view.scan(Table::Data, &[], &[])?.collect::<Result<_, _>>()?;

@@ -20,13 +20,13 @@ use crate::{env::SimDisk, show};
 pub const STORE: &str = "/data/matrixkv/store.redb";
 
 /// The store's WAL, which holds the batches since the last checkpoint.
-pub const JOURNAL: &str = "/data/matrixkv/store.journal";
+pub const WAL: &str = "/data/matrixkv/store.journal";
 
 /// The file that holds the store's large values.
 pub const VALUES: &str = "/data/matrixkv/store.values";
 
 /// Marker file: the node has detected corruption, and has not verified its files since.
-pub const DAMAGE_MARK: &str = "/data/matrixkv/store.damaged";
+pub const CORRUPTION_MARKER: &str = "/data/matrixkv/store.damaged";
 
 /// Marker file: the node will quarantine its files at the next start.
 pub const GIVEN_UP: &str = "/data/matrixkv/store.given-up";
@@ -35,7 +35,7 @@ pub const GIVEN_UP: &str = "/data/matrixkv/store.given-up";
 pub const PROPHET: &str = "/data/matrixkv/prophet.redb";
 
 /// The WAL of Prophet's database file.
-pub const PROPHET_JOURNAL: &str = "/data/matrixkv/prophet.journal";
+pub const PROPHET_WAL: &str = "/data/matrixkv/prophet.journal";
 
 /// The rows of a replica on a stopped node.
 struct Rows {
@@ -61,17 +61,17 @@ pub fn recount_all(disks: impl IntoIterator<Item = (usize, SimDisk)>) -> Vec<(In
         found.extend(own.into_iter().map(|(invariant, why)| (invariant, format!("node{node}: {why}"))));
     }
     let odd = all.replicas.iter().filter_map(|rows| rows.blame(&all.replicas)).map(|why| (Invariant::Applied, why));
-    odd.chain(found).chain(all.logs.judge().into_iter().map(|why| (Invariant::LogMatching, why))).collect()
+    odd.chain(found).chain(all.logs.check().into_iter().map(|why| (Invariant::LogMatching, why))).collect()
 }
 
 /// Describes the inconsistencies in a `view` of a store's file.
 pub fn inspect_store(node: usize, view: &View) -> Result<Vec<(Invariant, String)>, EngineError> {
     StoredLogs::default().read(node, view)?;
-    judge(node, view, &mut Vec::new())
+    check(node, view, &mut Vec::new())
 }
 
 /// Returns the key of a corrupt value in any replica on `disk`. No node may be running on the disk.
-pub fn damaged_value(disk: &SimDisk) -> Option<String> {
+pub fn corrupt_value(disk: &SimDisk) -> Option<String> {
     let rows = Engine::open(&disk.mount(), Path::new(STORE)).and_then(|engine| read(0, &engine.view()));
     if let Err(EngineError::CorruptValue(key)) = rows { Some(show::bytes(&key)) } else { None }
 }
@@ -85,7 +85,7 @@ impl Disks {
             let looked = Engine::open(&mount, Path::new(file)).and_then(|engine| {
                 let view = engine.view();
                 self.logs.read(node, &view)?;
-                if file == STORE { judge(node, &view, &mut self.replicas) } else { self.members.judge(node, &view) }
+                if file == STORE { check(node, &view, &mut self.replicas) } else { self.members.check(node, &view) }
             });
             let unread = |error| vec![(Invariant::Applied, format!("{file} cannot be read: {error}"))];
             found.extend(looked.unwrap_or_else(unread));
@@ -95,7 +95,7 @@ impl Disks {
     }
 }
 
-fn judge(node: usize, view: &View, replicas: &mut Vec<Rows>) -> Result<Vec<(Invariant, String)>, EngineError> {
+fn check(node: usize, view: &View, replicas: &mut Vec<Rows>) -> Result<Vec<(Invariant, String)>, EngineError> {
     let own = read(node, view)?;
     let miscounted: Vec<_> = own.iter().filter_map(Rows::miscount).map(|why| (Invariant::Applied, why)).collect();
     let machines: Vec<_> = own.iter().map(|rows| rows.machine.clone()).collect();

@@ -118,7 +118,7 @@ impl Wire {
 
 impl Promise {
     /// Checks that the synced contents of `disk` back this promise.
-    pub fn judge(&self, disk: &SimDisk) -> Result<(), String> {
+    pub fn check(&self, disk: &SimDisk) -> Result<(), String> {
         let Promise { shard, replica, term, kept } = *self;
         let (prefix, file) = if shard == ShardId::METADATA { ("prophet.", PROPHET) } else { ("store.", STORE) };
         let open = || Engine::open(&disk.synced_part(prefix), Path::new(file));

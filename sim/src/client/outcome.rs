@@ -130,20 +130,20 @@ impl<G: Cluster> Client<G> {
     }
 
     /// Reports a violation if `node` has given an invalid response to `request`.
-    pub fn demand_valid<T>(&self, node: usize, outcome: &Outcome<T>, request: impl Fn() -> String) {
+    pub fn require_valid<T>(&self, node: usize, outcome: &Outcome<T>, request: impl Fn() -> String) {
         if let Err(Error::Invalid(response)) = outcome {
             let message = format!("node{node} responds to {} with {response}", request());
             self.cluster.record().violation(Invariant::Answer, self.now(), message);
         }
     }
 
-    /// Like [`Self::demand_valid`], but also reports a violation if the request failed although the node is up and the
+    /// Like [`Self::require_valid`], but also reports a violation if the request failed although the node is up and the
     /// cluster has been calm since the request was `sent`. A trial's calm cluster must serve every request.
-    pub fn demand_served<T>(&self, node: usize, sent: Duration, outcome: &Outcome<T>, request: impl Fn() -> String) {
+    pub fn require_served<T>(&self, node: usize, sent: Duration, outcome: &Outcome<T>, request: impl Fn() -> String) {
         let (verb, why) = match outcome {
             Err(Error::Refused(why)) => ("refuses", why),
             Err(Error::Unknown(why)) => ("does not know the outcome of", why),
-            _ => return self.demand_valid(node, outcome, request),
+            _ => return self.require_valid(node, outcome, request),
         };
         let record = self.cluster.record();
         if record.observer.model().is_calm_since(sent) && self.cluster.nodes_up().contains(&node) {

@@ -9,7 +9,7 @@ use matrixkv::{
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::{Cluster, PATIENCE};
+use super::{Cluster, TIMEOUT};
 use crate::{check::register::Fate, world::World};
 
 /// An HTTP request.
@@ -63,10 +63,12 @@ impl Call {
     /// Sends the request to `node`, with the administrator's token.
     pub async fn to(&self, world: &World, node: usize) -> Called {
         let began = world.now();
-        let called = self.at(world, world.client_address(node), PATIENCE).await;
+        let called = self.at(world, world.client_address(node), TIMEOUT).await;
         // 408 means that the body arrived long after the headers, which only a fault can cause.
         if called.status() == Some(408) && world.model().is_calm_since(began) {
-            world.misleads(format!("node{node} answers {self} with {called}, although nothing has delayed it"));
+            world.report_wrong_admin_response(format!(
+                "node{node} answers {self} with {called}, although nothing has delayed it"
+            ));
         }
         called
     }
@@ -81,20 +83,18 @@ impl Call {
     }
 
     /// Sends the request to `address`, with `patience` as the timeout.
-    pub async fn at(&self, world: &World, address: String, patience: Duration) -> Called {
-        world.send(self, address, patience).await
+    pub async fn at(&self, world: &World, address: String, timeout: Duration) -> Called {
+        world.send(self, address, timeout).await
     }
 
     /// Sends the request like [`Self::at`], but from the machine of `env`.
-    pub(crate) async fn exchange(&self, env: &Platform, address: &str, patience: Duration) -> Called {
+    pub(crate) async fn exchange(&self, env: &Platform, address: &str, timeout: Duration) -> Called {
         let Call { method, path, header, body } = self;
         let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
         let exchange =
             async { Connection::open(env, address).await?.request_with(method, path, header, body.as_bytes()).await };
         Called(
-            within(env, patience, exchange)
-                .await
-                .unwrap_or_else(|| Err(RequestError::Lost("it takes too long".into()))),
+            within(env, timeout, exchange).await.unwrap_or_else(|| Err(RequestError::Lost("it takes too long".into()))),
         )
     }
 }
@@ -148,6 +148,6 @@ impl fmt::Display for Called {
 
 /// Sends `call` to `node`, which serves at `address`. The error names the node.
 pub(super) async fn ask(cluster: &impl Cluster, node: usize, address: String, call: Call) -> Result<Answer, String> {
-    let called = cluster.send(&call, address, PATIENCE).await;
+    let called = cluster.send(&call, address, TIMEOUT).await;
     called.0.map_err(|error| format!("node{node} does not answer {}: {error}", call.path))
 }

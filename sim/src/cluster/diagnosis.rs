@@ -28,7 +28,7 @@ async fn ask(cluster: &impl Cluster) -> Vec<String> {
         return vec!["no node is up".into()];
     }
     // Query nodes that lost their data directory last, because they may know nothing about the cluster.
-    nodes.sort_by_key(|node| cluster.lost_its_folder(*node));
+    nodes.sort_by_key(|node| cluster.lost_its_data_dir(*node));
     let mut lines = Vec::new();
     for node in nodes {
         match probe::get_json(cluster, node, "/status").await {

@@ -70,14 +70,14 @@ pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
         .or_else(|| (view["can-stop"]["yes"] == true).then(|| weakest(to_stop)).flatten());
     if let Some((shard, Voters { serving, missing })) = lie {
         let missing = missing.len();
-        world.misleads(format!(
+        world.report_wrong_admin_response(format!(
             "{shard} has voters in service on the nodes {serving:?} and misses {missing}, and node{node} answers {call} \
              with {called}"
         ));
     }
-    let is_whole = world.model().is_calm_since(began) && !world.lost_a_folder();
+    let is_whole = world.model().is_calm_since(began) && !world.lost_a_data_dir();
     if let Some(problem) = troubles(&called).into_iter().find(|what| is_whole && !what.contains(" shards ")) {
-        world.misleads(format!("node{node} reports of a calm cluster that {problem}"));
+        world.report_wrong_admin_response(format!("node{node} reports of a calm cluster that {problem}"));
     }
     called
 }

@@ -28,14 +28,14 @@ pub fn greeting() -> [&'static [u8]; 2] {
 }
 
 /// Sends `node` a request without a token, and returns the HTTP status.
-pub async fn ask_without_token(cluster: &impl Cluster, node: usize) -> Result<u16, String> {
+pub async fn send_without_token(cluster: &impl Cluster, node: usize) -> Result<u16, String> {
     Ok(ask(cluster, node, cluster.http_address(node), Call::get("/get?key=x")).await?.status)
 }
 
 /// Checks that every running node rejects requests without a token. The error names the first node that does not.
 pub async fn are_strangers_refused(cluster: &impl Cluster) -> Result<(), String> {
     for node in cluster.nodes_up() {
-        let status = ask_without_token(cluster, node).await?;
+        let status = send_without_token(cluster, node).await?;
         if status != 401 {
             return Err(format!("node{node} answers {status} to a request without a token"));
         }

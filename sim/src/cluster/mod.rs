@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Timeout for a node's response.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A simulated or real cluster, and the record of its run.
 pub trait Cluster: Clone + Send + Sync + 'static {
@@ -90,14 +90,14 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     }
 
     /// Sends one of the simulator's own requests, with `patience` as the timeout. The history does not record it.
-    fn send(&self, call: &Call, address: String, patience: Duration) -> impl Future<Output = Called> + Send;
+    fn send(&self, call: &Call, address: String, timeout: Duration) -> impl Future<Output = Called> + Send;
 
     /// Returns whether any node has permanently lost its data directory.
-    fn lost_a_folder(&self) -> bool;
+    fn lost_a_data_dir(&self) -> bool;
 
     /// Returns whether `node` has permanently lost its data directory.
-    fn lost_its_folder(&self, _node: usize) -> bool {
-        self.lost_a_folder()
+    fn lost_its_data_dir(&self, _node: usize) -> bool {
+        self.lost_a_data_dir()
     }
 
     /// Returns whether the cluster is known to have been fully replicated and free of faults since `at`.
@@ -168,18 +168,18 @@ impl Cluster for World {
         async move { running.await.map_err(|error| format!("it died: {error}")) }
     }
 
-    async fn send(&self, call: &Call, address: String, patience: Duration) -> Called {
+    async fn send(&self, call: &Call, address: String, timeout: Duration) -> Called {
         let (env, call) = (self.watcher_env(), call.clone());
-        let sending = self.watcher().spawn(async move { call.exchange(&env, &address, patience).await });
+        let sending = self.watcher().spawn(async move { call.exchange(&env, &address, timeout).await });
         sending.await.unwrap_or_else(|error| Called(Err(RequestError::Lost(error.to_string()))))
     }
 
-    fn lost_a_folder(&self) -> bool {
-        self.lost_a_folder()
+    fn lost_a_data_dir(&self) -> bool {
+        self.lost_a_data_dir()
     }
 
-    fn lost_its_folder(&self, node: usize) -> bool {
-        self.lost_its_folder(node)
+    fn lost_its_data_dir(&self, node: usize) -> bool {
+        self.lost_its_data_dir(node)
     }
 
     fn is_healed_since(&self, at: Duration) -> bool {

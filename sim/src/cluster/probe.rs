@@ -17,7 +17,7 @@ use super::{
 use crate::{
     check::{
         Invariant,
-        converge::{self, Demand},
+        converge::{self, Requirement},
         settings,
     },
     knobs::LONG_DOWN_TIME,
@@ -102,7 +102,7 @@ pub async fn is_fully_replicated(cluster: &impl Cluster) -> Result<(), String> {
     }
     let (up, knobs) = (cluster.nodes_up().len(), cluster.knobs());
     let is_converged = up == knobs.nodes && wanted.replicas <= up;
-    if is_converged && (!cluster.lost_a_folder() || wanted.is_replaced(up)) {
+    if is_converged && (!cluster.lost_a_data_dir() || wanted.is_replaced(up)) {
         let status: Value = get_json(cluster, someone, "/status").await?;
         if status["healthy"] != true {
             return Err(format!("the cluster is not healthy: {}", status["problems"]));
@@ -143,8 +143,8 @@ async fn has_replicas(cluster: &impl Cluster, wanted: &Wanted) -> Result<(), Str
     if bodies.is_empty() {
         return Err("no node is up".into());
     }
-    let lost_store = cluster.lost_a_folder() && !wanted.is_replaced(bodies.len());
-    converge::judge(&Demand { replicas: wanted.replicas, lost_store, views, zones: wanted.zones }, &bodies)?;
+    let lost_store = cluster.lost_a_data_dir() && !wanted.is_replaced(bodies.len());
+    converge::check(&Requirement { replicas: wanted.replicas, lost_store, views, zones: wanted.zones }, &bodies)?;
     has_all_members(cluster).await
 }
 

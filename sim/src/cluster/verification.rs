@@ -28,14 +28,14 @@ struct Pending {
 }
 
 /// Verifies the cluster, and returns whether all data was found intact in time. Reports a violation if not.
-pub async fn demand_sound(world: &World) -> bool {
-    let Err(why) = wait_until_sound(world, World::SETTLES_WITHIN).await else { return true };
+pub async fn require_no_corruption(world: &World) -> bool {
+    let Err(why) = wait_until_verified(world, World::SETTLES_WITHIN).await else { return true };
     world.record().violation(Invariant::Recovery, world.now(), why);
     false
 }
 
 /// Repeats verification until all nodes have read their data and no corruption remains, or until `limit` has passed.
-pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), String> {
+pub async fn wait_until_verified(world: &World, limit: Duration) -> Result<(), String> {
     let (until, mut must_begin) = (world.now() + limit, true);
     for turn in 0.. {
         let call = if must_begin { Call::post("/verify", json!({})) } else { Call::get("/verify") };
@@ -55,7 +55,7 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
         }
         sleep(POLL_EVERY).await;
     }
-    if let Some((node, key)) = damaged_value(world) {
+    if let Some((node, key)) = corrupt_value(world) {
         return Err(format!("a verification passes, and {key} is damaged on node{node}"));
     }
     world.record().count("verifications that found all data sound", 1);
@@ -64,14 +64,14 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
 
 /// Returns the node and key of a corrupt value, if any. Reads copies of the disks without waiting, because the next
 /// write to the key would hide the corruption.
-pub fn damaged_value(world: &World) -> Option<(usize, String)> {
+pub fn corrupt_value(world: &World) -> Option<(usize, String)> {
     if !world.model().intents.damage.has_rot {
         return None;
     }
     world.nodes_in(State::Up).into_iter().filter(|node| world.is_store(*node)).find_map(|node| {
         let copy = SimDisk::new(0, 0, Trace::new());
         copy.put_back(&world.disk(node).image());
-        Some((node, matrixkv::probe::without_counting_probes(|| sums::damaged_value(&copy))?))
+        Some((node, matrixkv::probe::without_counting_probes(|| sums::corrupt_value(&copy))?))
     })
 }
 

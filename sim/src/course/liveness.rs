@@ -22,7 +22,7 @@ pub async fn wait_for_faulty_minority(cluster: &impl Cluster, plan: &Plan, liven
 }
 
 /// Checks that the healthy nodes serve every key in time while the minority is faulty.
-pub async fn demand_service(cluster: &impl Cluster, liveness: &Liveness) {
+pub async fn require_service(cluster: &impl Cluster, liveness: &Liveness) {
     let (from, patience) = (cluster.now(), Liveness::patience(cluster.knobs()));
     let (number, nodes) = (cluster.knobs().prober(), liveness.healthy(cluster.knobs()));
     let asking = cluster.spawn(number, workload::keys::serve_all(cluster.clone(), number, nodes, from + patience));

@@ -6,7 +6,7 @@ mod liveness;
 use std::time::Duration;
 
 pub(crate) use self::liveness::FAULTY_MINORITIES;
-use self::liveness::{demand_service, wait_for_faulty_minority};
+use self::liveness::{require_service, wait_for_faulty_minority};
 use crate::{
     check::Invariant,
     cluster::{Cluster, diagnosis, probe},
@@ -33,7 +33,7 @@ pub(crate) async fn under_faults<N: Nemesis, T>(
         let faulty = wait_for_faulty_minority(cluster, plan, liveness).await;
         nemesis = N::start(cluster, plan.faults_of(true).filter(|_| faulty), cluster.now() - liveness.from);
         if faulty {
-            demand_service(cluster, liveness).await;
+            require_service(cluster, liveness).await;
         }
     }
     sleep_until(plan.heal_at).await;
@@ -48,7 +48,7 @@ pub(crate) async fn under_faults<N: Nemesis, T>(
 
 /// Waits until every node reports that every shard has all its voters and a leader. Reports a violation and returns
 /// false on timeout.
-pub(crate) async fn demand_full_replication(cluster: &impl Cluster) -> bool {
+pub(crate) async fn require_full_replication(cluster: &impl Cluster) -> bool {
     let healed = cluster.now();
     let look =
         async || probe::is_fully_replicated(cluster).await.map_err(|why| format!("the cluster is not whole: {why}"));

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, skip, variant};
 use crate::{
-    cluster::{Cluster, PATIENCE, call::Call, probe},
+    cluster::{Cluster, TIMEOUT, call::Call, probe},
     knobs::Knobs,
     show, span,
     world::World,
@@ -142,7 +142,10 @@ impl FaultType for SplitAt {
         if !observer.model().intents.boundaries.may_be(key.as_bytes(), false)
             && !observer.model().shards.iter().any(begins_there)
         {
-            world.misleads(format!("a split at {} is acknowledged, and no shard begins there", show::text(&key)));
+            world.report_wrong_admin_response(format!(
+                "a split at {} is acknowledged, and no shard begins there",
+                show::text(&key)
+            ));
         }
         Ok(())
     }
@@ -271,7 +274,7 @@ async fn undrain_store(world: &impl Cluster, store: u64) {
     let call = command(Admin::Undrain { store });
     for number in 0.. {
         if let Some(node) = running_node(world, number) {
-            let called = world.send(&call, world.client_address(node), PATIENCE).await;
+            let called = world.send(&call, world.client_address(node), TIMEOUT).await;
             // Another administrator may have removed the store meanwhile.
             if called.status() == Some(200) || called.text().contains("is removed") {
                 return;

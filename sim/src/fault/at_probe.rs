@@ -11,7 +11,7 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::{Drawn, FaultType, Harm, Injected, Site, draw_soon, draw_span, pick};
+use super::{Drawn, FaultType, Injected, NodeFault, Site, draw_soon, draw_span, pick};
 use crate::{env::pause, knobs::Knobs, show, span, world::World};
 
 /// A probe counts as rare for this many hits in a run.
@@ -92,7 +92,7 @@ pub struct AtProbe {
     /// The victim is so many nodes further than the one that has reached the probe.
     pub further: usize,
     /// The harm.
-    pub harm: Harm,
+    pub harm: NodeFault,
     /// How long it lasts.
     #[serde(with = "span")]
     pub lasts: Duration,
@@ -113,15 +113,27 @@ impl FaultType for AtProbe {
 
     /// Picks uniformly among the probes, so that a rarely reached one is targeted as often as a common one.
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let crash = Harm::ArmedCrash(rng.between(1, 4));
-        let usual = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::Rush, crash, Harm::LostAnswer];
+        let crash = NodeFault::ArmedCrash(rng.between(1, 4));
+        let usual = [
+            NodeFault::Kill,
+            NodeFault::PowerLoss,
+            NodeFault::Pause,
+            NodeFault::Isolate,
+            NodeFault::Rush,
+            crash,
+            NodeFault::LostAnswer,
+        ];
         AtProbe {
             probe: pick(rng, &inner_probes()).description.into(),
             hit: pick(rng, &[1, 1, 1, 2, 5]),
             patience: Duration::from_secs(3),
             delay: draw_soon(rng, 5),
             further: if rng.chance(0.7) { 0 } else { rng.below(knobs.nodes as u64) as usize },
-            harm: if rng.chance(0.1) { pick(rng, &[Harm::SyncError, Harm::ReadError]) } else { pick(rng, &usual) },
+            harm: if rng.chance(0.1) {
+                pick(rng, &[NodeFault::SyncError, NodeFault::ReadError])
+            } else {
+                pick(rng, &usual)
+            },
             lasts: draw_span(rng, 100, 4000),
         }
     }

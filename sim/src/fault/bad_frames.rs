@@ -25,7 +25,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, running};
 use crate::{
     check::Invariant,
-    cluster::PATIENCE,
+    cluster::TIMEOUT,
     knobs::Knobs,
     target::Target,
     world::{FIRST_CLIENT, World},
@@ -88,7 +88,7 @@ impl FaultType for BadFrames {
 impl Breach {
     async fn check(self, world: &World, env: &Platform, node: usize) {
         // A missing response is no violation: the node may have died, or its links may be faulty.
-        let Some(answer) = within(env, PATIENCE, self.commit(env, &world.peer_address(node))).await.flatten() else {
+        let Some(answer) = within(env, TIMEOUT, self.commit(env, &world.peer_address(node))).await.flatten() else {
             return;
         };
         let is_refused = match &answer {

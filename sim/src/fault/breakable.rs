@@ -26,7 +26,7 @@ pub trait Breakable: Cluster {
     fn change_client_links(&self, change: impl FnOnce(&mut ClientLinks)) -> bool;
 
     /// Begins a graceful shutdown of a node. Returns whether the node was running.
-    fn ask_to_stop(&self, node: usize) -> bool;
+    fn request_stop(&self, node: usize) -> bool;
 
     /// Waits until a node that is shutting down has exited. Kills it if that takes too long.
     fn wait_until_gone(&self, node: usize) -> impl Future<Output = ()> + Send;
@@ -77,8 +77,8 @@ impl Breakable for World {
         self.change_client_links(change)
     }
 
-    fn ask_to_stop(&self, node: usize) -> bool {
-        self.ask_to_stop(node)
+    fn request_stop(&self, node: usize) -> bool {
+        self.request_stop(node)
     }
 
     async fn wait_until_gone(&self, node: usize) {

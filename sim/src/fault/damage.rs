@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Drawn, FaultType, Injected, Site, pick, skip};
 use crate::{
-    check::sums::{JOURNAL, PROPHET, PROPHET_JOURNAL, STORE, VALUES},
+    check::sums::{PROPHET, PROPHET_WAL, STORE, VALUES, WAL},
     cluster::{probe, retry},
     env::KillKind,
     knobs::Knobs,
@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The start of a WAL file: its header, and the first records of a round. The rest of the file is rarely in use.
-const JOURNAL_USED: Range<u64> = 0..16 << 10;
+const WAL_USED: Range<u64> = 0..16 << 10;
 
 /// Bytes that no valid row begins with.
 const RUBBISH: &[u8] = &[0xff; 16];
@@ -80,7 +80,7 @@ impl FaultType for Damage {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let node = kill_when_fully_replicated(world, self.node).await.ok_or(skip::NEVER_WHOLE)?;
+        let node = kill_when_fully_replicated(world, self.node).await.ok_or(skip::NEVER_REPLICATED)?;
         let shard = edit_at_rest(world, node, |batch| {
             let shards = initialised(batch.view())?;
             let shard = self.group.checked_rem(shards.len() as u64).map(|index| shards[index as usize]);
@@ -132,13 +132,13 @@ impl BitFlip {
     /// Flips the bit, and returns whether that was possible. Only Prophet's members have Prophet's files.
     fn flip(&self, world: &World, node: usize) -> bool {
         let file = match self.part {
-            Part::Any => [PROPHET, JOURNAL, STORE, STORE][world.knobs().seed as usize % 4],
+            Part::Any => [PROPHET, WAL, STORE, STORE][world.knobs().seed as usize % 4],
             Part::Log | Part::Data => STORE,
-            Part::ProphetJournal => PROPHET_JOURNAL,
+            Part::ProphetJournal => PROPHET_WAL,
         };
         let found = match self.part {
-            Part::Any => (file == JOURNAL).then_some((file, JOURNAL_USED)),
-            Part::ProphetJournal => Some((file, JOURNAL_USED)),
+            Part::Any => (file == WAL).then_some((file, WAL_USED)),
+            Part::ProphetJournal => Some((file, WAL_USED)),
             Part::Log => place_of_a_row(world, node, Table::Log),
             Part::Data => place_of_a_row(world, node, Table::Data),
         };
@@ -167,8 +167,8 @@ impl FaultType for BitFlip {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let node = kill_when_fully_replicated(world, self.node).await.ok_or(skip::NEVER_WHOLE)?;
-        let injected = !world.is_spoiled(node) && !world.model().intents.damage.has_rot && self.flip(world, node);
+        let node = kill_when_fully_replicated(world, self.node).await.ok_or(skip::NEVER_REPLICATED)?;
+        let injected = !world.is_corrupted(node) && !world.model().intents.damage.has_rot && self.flip(world, node);
         if injected {
             site.report(Duration::ZERO, &format!("a bit on the disk of node{node} flips, {}", self.part));
         }

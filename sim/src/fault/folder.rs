@@ -28,7 +28,7 @@ use crate::{
 pub const CONTACT_MARGIN: Duration = Duration::from_secs(6);
 
 /// How long a fault waits for every Raft group to have all its voters.
-pub const EMPTY_PATIENCE: Duration = Duration::from_secs(3);
+pub const EMPTY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a node keeps running after its data directory was copied, so that its peers learn of that incarnation.
 const OLD_INCARNATION: Duration = Duration::from_secs(4);
@@ -112,7 +112,7 @@ impl EmptyFolder {
         for node in &nodes {
             world.end(*node, KillKind::Power);
             // This also gives the first node a `join`. Without one it would exit after the recovery of Prophet.
-            world.replace_folder(*node);
+            world.replace_data_dir(*node);
         }
         site.report(self.down, &format!("{} lose all that was on their disks{beyond_recovery}", self.words()));
         // The tasks of a killed node must be dropped before it starts again.
@@ -156,7 +156,7 @@ async fn wait_for_survivors(world: &World, lost: &[usize]) -> bool {
         let shards = world.model().shards.unabsorbed();
         is_free && shards.iter().all(is_caught_up)
     };
-    wait_until(world, world.now() + EMPTY_PATIENCE, POLL_INTERVAL, is_safe).await
+    wait_until(world, world.now() + EMPTY_TIMEOUT, POLL_INTERVAL, is_safe).await
 }
 
 /// Starts a procedure in which an administrator gives up these `nodes` and their `stores`.
@@ -173,7 +173,7 @@ async fn give_up(mut procedure: Procedure, nodes: &[usize], stores: &[u64]) {
 
 impl FaultType for EmptyFolder {
     const NAMES: &'static [&'static str] = &["empty-folder"];
-    const LOSES_A_FOLDER: bool = true;
+    const LOSES_A_DATA_DIR: bool = true;
 
     /// Favours the first node, because that one could found a second cluster.
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
@@ -214,7 +214,7 @@ impl FaultType for EmptyFolder {
         let is_drained = if let Some(store) = drained { begin_drain(site, store).await } else { false };
         world.kill(node, KillKind::Power).await.ok_or(skip::NODE_AWAY)?;
         let others = self.stop_others(world).await;
-        world.lose_folder(node);
+        world.lose_data_dir(node);
         let beside = if others.is_empty() { "" } else { ", and all others lose power" };
         site.report(self.lasts(), &format!("node{node} loses all that was on its disk{beside}"));
         world.sleep(self.down).await;
@@ -224,14 +224,16 @@ impl FaultType for EmptyFolder {
         if let Some(old) = drained {
             let is_back = store_of(world, node).await.is_some_and(|new| new != old);
             if is_drained && is_back && drained_successor(world, old).await.is_none() {
-                world.misleads(format!("node{node} was drained, and takes replicas again as a new store"));
+                world.report_wrong_admin_response(format!(
+                    "node{node} was drained, and takes replicas again as a new store"
+                ));
             }
             end_drain(site, old).await;
         }
         if let Some(member) = member {
-            demand_another_member(world, node, member).await;
+            require_another_member(world, node, member).await;
         }
-        demand_another(world, node, store).await;
+        require_another(world, node, store).await;
         Ok(())
     }
 }
@@ -318,7 +320,7 @@ impl OldFolder {
 
 impl FaultType for OldFolder {
     const NAMES: &'static [&'static str] = &["old-folder"];
-    const LOSES_A_FOLDER: bool = true;
+    const LOSES_A_DATA_DIR: bool = true;
 
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let node = draw_node(knobs, rng);
@@ -335,7 +337,7 @@ impl FaultType for OldFolder {
             // At most five other nodes restart.
             ahead => SAVED_WITHIN + BEHIND + ahead + BESIDE_COPY + self.down * 4,
         };
-        self.down * 3 + first_start + EMPTY_PATIENCE + CONTACT_MARGIN
+        self.down * 3 + first_start + EMPTY_TIMEOUT + CONTACT_MARGIN
     }
 
     fn words(&self) -> String {
@@ -353,13 +355,13 @@ impl FaultType for OldFolder {
             Duration::ZERO => self.replace_among_others(site, &image).await?,
             _ => self.replace_in_outage(site, &image).await?,
         }
-        demand_silence(world, node).await;
+        require_silence(world, node).await;
         // The copy must be rejected every time it starts, not only the first time.
         world.kill(node, KillKind::Process).await;
         world.sleep(self.down).await;
         world.restart(node);
         world.sleep(CONTACT_MARGIN).await;
-        demand_silence(world, node).await;
+        require_silence(world, node).await;
         world.take_away(node);
         Ok(())
     }
@@ -377,16 +379,16 @@ async fn is_ready_for_a_loss(world: &World) -> bool {
 /// Waits until all nodes are up, every Raft group has all its voters, and the cluster can afford to lose a data
 /// directory despite any earlier loss.
 async fn wait_for_a_loss(world: &World) -> Result<(), SkipReason> {
-    retry(world, world.now() + EMPTY_PATIENCE, POLL_INTERVAL * 50, || async {
+    retry(world, world.now() + EMPTY_TIMEOUT, POLL_INTERVAL * 50, || async {
         let all_up = world.nodes_in(State::Up).len() == world.knobs().nodes;
-        let is_ready = all_up && world.may_lose_a_folder() && is_ready_for_a_loss(world).await;
+        let is_ready = all_up && world.may_lose_a_data_dir() && is_ready_for_a_loss(world).await;
         (is_ready && probe::is_prophet_alive(world).await == Ok(true)).ok_or(skip::NO_LOSS)
     })
     .await
 }
 
 /// Checks that a member of Prophet that forgot its votes does not rejoin under its old replica id.
-async fn demand_another_member(world: &World, node: usize, before: ReplicaId) {
+async fn require_another_member(world: &World, node: usize, before: ReplicaId) {
     let member = || async { world.model().shards.prophet_members().remove(&node).ok_or(()) };
     let Ok(after) = retry(world, world.now() + MEMBER_MARGIN, POLL_INTERVAL * 50, member).await else { return };
     if after == before {
@@ -397,7 +399,7 @@ async fn demand_another_member(world: &World, node: usize, before: ReplicaId) {
 }
 
 /// Checks that a node that lost its data rejoins under a new store id. The old id made promises that it has forgotten.
-async fn demand_another(world: &World, node: usize, before: Option<u64>) {
+async fn require_another(world: &World, node: usize, before: Option<u64>) {
     let message = match store_of(world, node).await {
         Some(after) if Some(after) == before => format!("is store {after} again"),
         Some(_) => return world.record().count("stores that came back as another one", 1),
@@ -409,7 +411,7 @@ async fn demand_another(world: &World, node: usize, before: Option<u64>) {
 }
 
 /// Checks that a node that started from an old copy is not ready. It must exit, or be ignored by all its peers.
-async fn demand_silence(world: &World, node: usize) {
+async fn require_silence(world: &World, node: usize) {
     if let Ok(reports) = probe::get(world, node, "/ready").await {
         let message = format!("node{node} came back with an old copy of its folder, and is ready: {reports}");
         world.record().violation(Invariant::Ranges, world.now(), message);

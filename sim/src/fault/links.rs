@@ -19,7 +19,7 @@ use crate::{
 /// The way in which links degrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
-pub enum Worse {
+pub enum Degradation {
     /// Messages are lost.
     Loss,
     /// They take long.
@@ -30,16 +30,16 @@ pub enum Worse {
     Reorder,
 }
 
-impl Worse {
+impl Degradation {
     fn draw(self, base: Links, rng: &mut Rng) -> Links {
         let percent = |rng: &mut Rng, low, high| rng.between(low, high) as f64 / 100.0;
         match self {
-            Worse::Loss => Links { loss: percent(rng, 2, 30), ..base },
-            Worse::Duplicate => Links { duplicate: percent(rng, 5, 40), ..base },
-            Worse::Reorder => {
+            Degradation::Loss => Links { loss: percent(rng, 2, 30), ..base },
+            Degradation::Duplicate => Links { duplicate: percent(rng, 5, 40), ..base },
+            Degradation::Reorder => {
                 Links { late: percent(rng, 5, 40), late_by: Duration::from_millis(rng.between(5, 1000)), ..base }
             }
-            Worse::Delay => {
+            Degradation::Delay => {
                 let low = Duration::from_millis(rng.between(5, 100));
                 Links { latency: (low, low * rng.between(1, 4) as u32), ..base }
             }
@@ -52,7 +52,7 @@ impl Worse {
 #[serde(deny_unknown_fields)]
 pub struct BadLinks {
     /// How they get worse. The fault is counted under this name.
-    pub kind: Worse,
+    pub kind: Degradation,
     /// How messages travel meanwhile.
     pub links: Links,
     /// How long.
@@ -68,7 +68,7 @@ impl FaultType for BadLinks {
     }
 
     fn draw(name: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let kind: Worse = variant(Self::NAMES, name);
+        let kind: Degradation = variant(Self::NAMES, name);
         BadLinks { kind, links: kind.draw(knobs.links, rng), lasts }
     }
 
@@ -104,7 +104,7 @@ impl FaultType for BadLink {
     const NAMES: &'static [&'static str] = &["bad-link"];
 
     fn draw(_: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let links = pick(rng, <Worse as strum::VariantArray>::VARIANTS).draw(knobs.links, rng);
+        let links = pick(rng, <Degradation as strum::VariantArray>::VARIANTS).draw(knobs.links, rng);
         let (from, to) = draw_pair(knobs, rng);
         BadLink { from, to, links, lasts }
     }

@@ -34,7 +34,10 @@ async fn merge_and_check(site: &Site<World>, number: u64, key: &str) -> bool {
     }
     report(site, key);
     if let Some(right) = right.filter(|right| !observer.model().shards.is_absorbed(right.id)) {
-        world.misleads(format!("a merge is acknowledged, and its shard goes on: {}", show::shard(&right)));
+        world.report_wrong_admin_response(format!(
+            "a merge is acknowledged, and its shard goes on: {}",
+            show::shard(&right)
+        ));
     }
     true
 }

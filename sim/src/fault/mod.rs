@@ -50,11 +50,11 @@ pub use self::{
     damage::{BitFlip, Broken, Damage, Part},
     disaster::{LoseMajority, Loss},
     disk::{Access, DiskError, DiskFull, DiskStall, FullStart, Overload, SlowDisk},
-    folder::{CONTACT_MARGIN, EMPTY_PATIENCE, EmptyFolder, OldFolder},
+    folder::{CONTACT_MARGIN, EMPTY_TIMEOUT, EmptyFolder, OldFolder},
     inner_calls::InnerCalls,
-    links::{BadLink, BadLinks, Worse},
+    links::{BadLink, BadLinks, Degradation},
     merge::{MergeAndSplit, MergeAt},
-    moment::{AtMoment, Harm, Rush},
+    moment::{AtMoment, NodeFault, Rush},
     names::{BadNames, NamesDo, WrongAddress},
     network::{CutLink, CutOneWay, CutPair, Flapping, Isolate, Network, Reset, Split, Swizzle},
     old_messages::{Meanwhile, OldMessages},
@@ -100,9 +100,9 @@ pub trait FaultType: Serialize + Sized + Sync {
     /// Whether the fault waits for some event, so that its timing is not known in advance.
     const WAITS: bool = false;
     /// Whether a node permanently loses its data directory.
-    const LOSES_A_FOLDER: bool = false;
+    const LOSES_A_DATA_DIR: bool = false;
     /// Whether a voter may be lost permanently.
-    const TAKES_A_VOTER: bool = Self::LOSES_A_FOLDER;
+    const TAKES_A_VOTER: bool = Self::LOSES_A_DATA_DIR;
     /// Whether the fault is meant for a user's program, rather than for the simulator's own clients.
     const IS_FOR_PROGRAMS: bool = false;
 
@@ -233,8 +233,8 @@ pub fn needs_no_link(kind: &str) -> bool {
 pub struct Kind {
     /// The name in plans, profiles and counters.
     pub name: &'static str,
-    /// See [`FaultType::LOSES_A_FOLDER`].
-    pub loses_a_folder: bool,
+    /// See [`FaultType::LOSES_A_DATA_DIR`].
+    pub loses_a_data_dir: bool,
     /// See [`FaultType::TAKES_A_VOTER`].
     pub takes_a_voter: bool,
     /// See [`FaultType::IS_FOR_PROGRAMS`].
@@ -275,7 +275,7 @@ macro_rules! faults {
                 let mut kinds = Vec::new();
                 $(kinds.extend($fault::NAMES.iter().map(|name| Kind {
                     name,
-                    loses_a_folder: $fault::LOSES_A_FOLDER,
+                    loses_a_data_dir: $fault::LOSES_A_DATA_DIR,
                     takes_a_voter: $fault::TAKES_A_VOTER,
                     is_for_programs: $fault::IS_FOR_PROGRAMS,
                     draw: |name, knobs, rng| {
@@ -307,8 +307,8 @@ macro_rules! faults {
             }
 
             /// Returns whether a node permanently loses its data directory.
-            pub fn loses_a_folder(&self) -> bool {
-                match self { $(Fault::$fault(_) => $fault::LOSES_A_FOLDER,)* }
+            pub fn loses_a_data_dir(&self) -> bool {
+                match self { $(Fault::$fault(_) => $fault::LOSES_A_DATA_DIR,)* }
             }
 
             /// Returns whether a voter may be lost permanently.

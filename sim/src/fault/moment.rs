@@ -21,7 +21,7 @@ use crate::{
 /// The fault to inject into a node when the awaited moment comes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
-pub enum Harm {
+pub enum NodeFault {
     /// Its process dies.
     #[strum(to_string = "kill")]
     Kill,
@@ -63,25 +63,27 @@ pub enum Harm {
 /// The number of back-to-back requests that clients send in a rush.
 const RUSH_REQUESTS: u64 = 30;
 
-impl Harm {
+impl NodeFault {
     /// Injects this fault into the node with this `number`.
     pub(super) async fn inflict(self, site: &Site<World>, number: usize, lasts: Duration) -> Injected {
         let node = Target::Node(number);
         match self {
-            Harm::Kill => Kill { node, down: lasts }.simulate(site).await,
-            Harm::PowerLoss => PowerLoss { node, down: lasts }.simulate(site).await,
-            Harm::Pause => Pause { node, lasts }.simulate(site).await,
-            Harm::Isolate => Isolate { node, lasts }.simulate(site).await,
-            Harm::DiskStall => DiskStall { node, lasts }.simulate(site).await,
-            Harm::Deaf => site.deafen(number, lasts).await,
-            Harm::ArmedCrash(operation) => ArmedCrash { node, operation, down: lasts }.simulate(site).await,
-            Harm::SyncError => DiskError { node, on: Access::Sync, operation: 1, down: lasts }.simulate(site).await,
-            Harm::ReadError => {
+            NodeFault::Kill => Kill { node, down: lasts }.simulate(site).await,
+            NodeFault::PowerLoss => PowerLoss { node, down: lasts }.simulate(site).await,
+            NodeFault::Pause => Pause { node, lasts }.simulate(site).await,
+            NodeFault::Isolate => Isolate { node, lasts }.simulate(site).await,
+            NodeFault::DiskStall => DiskStall { node, lasts }.simulate(site).await,
+            NodeFault::Deaf => site.deafen(number, lasts).await,
+            NodeFault::ArmedCrash(operation) => ArmedCrash { node, operation, down: lasts }.simulate(site).await,
+            NodeFault::SyncError => {
+                DiskError { node, on: Access::Sync, operation: 1, down: lasts }.simulate(site).await
+            }
+            NodeFault::ReadError => {
                 ReadErrors { nodes: vec![number], at_start: false, after: 0, errors: 1 }.simulate(site).await
             }
-            Harm::Stop => Restart { node, down: lasts }.simulate(site).await,
-            Harm::LostAnswer => site.lose_answers(number).await,
-            Harm::Rush => {
+            NodeFault::Stop => Restart { node, down: lasts }.simulate(site).await,
+            NodeFault::LostAnswer => site.lose_responses(number).await,
+            NodeFault::Rush => {
                 site.cluster.burst(RUSH_REQUESTS);
                 site.report(Duration::ZERO, &format!("all clients ask at once, beside node{number}"));
                 Ok(())
@@ -103,7 +105,7 @@ pub struct AtMoment {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub victim: Option<Target>,
     /// The harm.
-    pub harm: Harm,
+    pub harm: NodeFault,
     /// How long it lasts.
     #[serde(with = "span")]
     pub lasts: Duration,
@@ -124,7 +126,14 @@ impl AtMoment {
             true => pick(rng, &[Moment::Frozen, Moment::Absorbing, Moment::Merged]),
             false => moment,
         };
-        let harms = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::DiskStall, Harm::DiskStall];
+        let harms = [
+            NodeFault::Kill,
+            NodeFault::PowerLoss,
+            NodeFault::Pause,
+            NodeFault::Isolate,
+            NodeFault::DiskStall,
+            NodeFault::DiskStall,
+        ];
         let harm = pick(rng, &harms);
         let delay = draw_soon(rng, 7);
         let about_an_election = knobs.election_timeout() * rng.between(10, 20) as u32 / 10;
@@ -149,21 +158,31 @@ impl FaultType for AtMoment {
     fn draw(name: &str, Drawn { down, lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let (moment, harm, delay, lasts) = match name {
             // A commit writes a record, syncs it, and writes the WAL's header. Later operations belong to the next one.
-            "at-vote" => (Moment::Voting, Harm::ArmedCrash(rng.between(1, 4)), Duration::ZERO, down),
+            "at-vote" => (Moment::Voting, NodeFault::ArmedCrash(rng.between(1, 4)), Duration::ZERO, down),
             // Often block the old leader's incoming messages, so that it does not learn of the new leader.
             "at-transfer" => {
-                let harm = pick(rng, &[Harm::Deaf, Harm::Deaf, Harm::Deaf, Harm::Isolate, Harm::Pause, Harm::Kill]);
+                let harm = pick(
+                    rng,
+                    &[
+                        NodeFault::Deaf,
+                        NodeFault::Deaf,
+                        NodeFault::Deaf,
+                        NodeFault::Isolate,
+                        NodeFault::Pause,
+                        NodeFault::Kill,
+                    ],
+                );
                 (Moment::Transferring, harm, draw_soon(rng, 5), lasts)
             }
             // Strike the sender, so that leadership changes while the follower has only part of the snapshot.
             "at-chunk" if seeded_rng(knobs.seed, "faults at senders").chance(0.4) => (
                 Moment::Sending,
-                pick(rng, &[Harm::Kill, Harm::Pause, Harm::Isolate, Harm::Stop]),
+                pick(rng, &[NodeFault::Kill, NodeFault::Pause, NodeFault::Isolate, NodeFault::Stop]),
                 Duration::ZERO,
                 down,
             ),
             // The receiver's next disk operations stage the remaining chunks, and then install the rows slice by slice.
-            "at-chunk" => (Moment::ReceivingMore, Harm::ArmedCrash(rng.between(1, 12)), Duration::ZERO, down),
+            "at-chunk" => (Moment::ReceivingMore, NodeFault::ArmedCrash(rng.between(1, 12)), Duration::ZERO, down),
             _ => return AtMoment::draw_any(knobs, rng),
         };
         AtMoment { moment, delay, victim: None, harm, lasts }

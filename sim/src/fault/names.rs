@@ -77,7 +77,7 @@ impl FaultType for BadNames {
             NamesDo::Slow => (NameTrouble::Slow, "they resolve names slowly"),
         };
         site.report(self.lasts, &format!("{} restart, and {words}", self.words()));
-        world.net().harm_names(site.number, trouble, self.nodes.clone());
+        world.net().degrade_names(site.number, trouble, self.nodes.clone());
         restart(world, &self.nodes).await;
         world.sleep(self.lasts).await;
         world.net().mend_names(site.number);

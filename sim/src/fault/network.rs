@@ -80,7 +80,7 @@ impl<C: Breakable> Site<C> {
 
     /// Loses the responses to `node`. Blocks its incoming messages for long enough that a peer can commit its request,
     /// and then resets its connections.
-    pub(super) async fn lose_answers(&self, node: usize) -> Injected {
+    pub(super) async fn lose_responses(&self, node: usize) -> Injected {
         let knobs = self.cluster.knobs();
         let lasts = knobs.latency_max() * 4 + knobs.sync_max() * 4;
         self.report(lasts, &format!("the answers to node{node} are lost"));

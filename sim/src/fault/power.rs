@@ -168,13 +168,13 @@ impl FaultType for CheckpointCrash {
 async fn crash_as_armed(site: &Site<World>, node: usize, what: &str, down: Duration) -> Injected {
     let world = &site.cluster;
     let disk = world.disk(node);
-    let patience = world.now() + ARMED_MAX;
+    let timeout = world.now() + ARMED_MAX;
     while !disk.crashed() {
-        if world.state(node) != State::Up || world.now() > patience + ARMED_MAX {
+        if world.state(node) != State::Up || world.now() > timeout + ARMED_MAX {
             disk.disarm();
             return Err(skip::DISK_UNUSED);
         }
-        if world.now() > patience {
+        if world.now() > timeout {
             disk.hasten_crash();
         }
         world.sleep(POLL_INTERVAL).await;

@@ -138,6 +138,6 @@ impl Procedure {
     pub async fn wipe(&self, node: usize) {
         // Loop, because another fault may restart the node while its tasks are being dropped.
         while self.world.kill(node, KillKind::Power).await {}
-        self.world.replace_folder(node);
+        self.world.replace_data_dir(node);
     }
 }

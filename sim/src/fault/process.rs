@@ -31,7 +31,8 @@ impl FaultType for Restart {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let cluster = &site.cluster;
-        let node = cluster.resolve(self.node).await.filter(|node| cluster.ask_to_stop(*node)).ok_or(skip::NODE_AWAY)?;
+        let node =
+            cluster.resolve(self.node).await.filter(|node| cluster.request_stop(*node)).ok_or(skip::NODE_AWAY)?;
         site.report(self.down, &format!("node{node} is stopped, and started again"));
         cluster.wait_until_gone(node).await;
         cluster.sleep(self.down).await;

@@ -91,7 +91,7 @@ impl FaultType for RemoveVoter {
             let is_still_dead = world.incarnation(dead) == incarnation && world.state(dead) == State::Down;
             let now = world.model().shards.newest(shard.id).cloned();
             if is_still_dead && now.is_some_and(|now| now.voters().count() == 2 && now.peer_on(store).is_some()) {
-                world.misleads(format!(
+                world.report_wrong_admin_response(format!(
                     "{} is left with two voters, and that on node{dead} has long been dead",
                     shard.id
                 ));
@@ -217,7 +217,9 @@ impl Procedure {
         let called = self.send(removal).await;
         let is_done = called.status() == Some(200);
         if is_done && incarnations() == before {
-            world.misleads(format!("{removal} is done, and Prophet has no majority in touch without node{node}"));
+            world.report_wrong_admin_response(format!(
+                "{removal} is done, and Prophet has no majority in touch without node{node}"
+            ));
         }
         dead.iter().for_each(|other| world.restart(*other));
         is_done
@@ -306,7 +308,11 @@ impl Procedure {
         }
         let shards = world.model().shards.descriptors();
         if let Some(shard) = shards.iter().find(|shard| shard.voters().any(|peer| peer.store.0 == store)) {
-            world.misleads(format!("{} is removed, and has a voter of {}", StoreId(store), shard.id));
+            world.report_wrong_admin_response(format!(
+                "{} is removed, and has a voter of {}",
+                StoreId(store),
+                shard.id
+            ));
         }
     }
 }

@@ -59,7 +59,7 @@ impl FaultType for BitRot {
         let world = &site.cluster;
         // Wait for full replication, because the first replicas of a new cluster have no peers yet.
         if !world.model().intents.damage.has_rot && !wait_for_all_voters(world).await {
-            return Err(skip::NEVER_WHOLE);
+            return Err(skip::NEVER_REPLICATED);
         }
         let (nodes, until) = (world.knobs().nodes, world.now() + self.lasts);
         let mut rng = seeded_rng(world.knobs().seed ^ site.number as u64, "bit-rot");

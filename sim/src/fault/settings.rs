@@ -91,7 +91,7 @@ impl Configure {
             return Fate::Open;
         }
         if called.status() != Some(if self.is_invalid { 400 } else { 200 }) {
-            world.misleads(format!("{call} is answered with {called}"));
+            world.report_wrong_admin_response(format!("{call} is answered with {called}"));
         }
         fate
     }
@@ -137,9 +137,9 @@ impl FaultType for Configure {
             site.report(Duration::ZERO, &format!("an administrator sets {}", self.words()));
             if let Some(node) = world.nodes_up().last() {
                 let (asked, shown) = (world.now(), Call::get("/config").to(world, *node).await);
-                let judged = world.model().intents.settings.judge_shown(&shown.text(), asked);
+                let judged = world.model().intents.settings.check_shown(&shown.text(), asked);
                 if let (Some(200), Err(why)) = (shown.status(), judged) {
-                    world.misleads(format!("{why}: node{node} answers GET /config with {shown}"));
+                    world.report_wrong_admin_response(format!("{why}: node{node} answers GET /config with {shown}"));
                 }
             }
             return Ok(());

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    cluster::{PATIENCE, probe},
+    cluster::{TIMEOUT, probe},
     knobs::Knobs,
     world::{FIRST_CLIENT, World},
 };
@@ -66,12 +66,12 @@ impl Stranger {
             let mut stream = env.connect(&address).await.ok()?;
             stream.write_all(&words(self.who)).await.ok().map(|()| stream)
         };
-        let mut stream = within(env, PATIENCE, send).await.flatten().ok_or(skip::NODE_AWAY)?;
+        let mut stream = within(env, TIMEOUT, send).await.flatten().ok_or(skip::NODE_AWAY)?;
         site.report(Duration::ZERO, &self.words());
         if self.who == Who::HalfFrame {
             return Ok(stream);
         }
-        match within(env, PATIENCE, read_frame(&mut stream, &mut BytesMut::new())).await.flatten() {
+        match within(env, TIMEOUT, read_frame(&mut stream, &mut BytesMut::new())).await.flatten() {
             Some(Frame::Refusal(_)) => site.cluster.record().count("strangers refused", 1),
             Some(answer) if is_in_a_cluster() => {
                 let message = format!("node{} let {} in, and answered {answer:?}", self.node, self.who);

@@ -91,7 +91,7 @@ impl Upkeep {
         world.record().observer.reporter().fault(world.now(), self.down, text);
         if self.replaces_disks {
             procedure.wipe(node).await;
-        } else if world.ask_to_stop(node) {
+        } else if world.request_stop(node) {
             world.wait_until_gone(node).await;
         }
         world.sleep(self.down).await;
@@ -126,7 +126,10 @@ impl Procedure {
         let observer = &self.world.record().observer;
         let mut shards = observer.model().shards.unabsorbed().into_iter();
         if let Some(shard) = shards.find(|shard| shard.voters().any(|peer| Some(peer.store.0) == lost)) {
-            self.world.misleads(format!("node{node} is strictly ready, and {} has a voter on its lost disk", shard.id));
+            self.world.report_wrong_admin_response(format!(
+                "node{node} is strictly ready, and {} has a voter on its lost disk",
+                shard.id
+            ));
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::{
 use super::ForeignStore;
 
 /// Maximum size of a response.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// A running program.
 pub struct Program {
@@ -49,7 +49,7 @@ impl Program {
     pub async fn ask(&mut self, request: &serde_json::Value) -> std::io::Result<String> {
         self.input.write_all(format!("{request}\n").as_bytes()).await?;
         let mut line = String::new();
-        (&mut self.output).take(ANSWER_BYTES_MAX).read_line(&mut line).await?;
+        (&mut self.output).take(RESPONSE_BYTES_MAX).read_line(&mut line).await?;
         if line.is_empty() { Err(std::io::Error::other("the program has ended")) } else { Ok(line) }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The approximate latency of a request. On average, a client then pauses for half of its longest pause.
-pub const USUAL_ANSWER: Duration = Duration::from_millis(40);
+pub const USUAL_LATENCY: Duration = Duration::from_millis(40);
 
 /// A key of the transaction workload at which the shards are split from the start.
 pub(super) const TRANSACTION_BOUNDARY: &str = "txn/2";

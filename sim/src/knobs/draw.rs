@@ -5,9 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 use matrixkv::{config::Config, types::Rng};
 
 use super::{
-    Clients, JOURNAL_BYTES, KeyShape, Knobs, LOG_BYTES, LONG_DOWN_TIME, LastFault, Links, Mix, PROPHET_NODES,
-    RARE_HEARTBEAT, REQUESTS_MAX, TRIAL_JOURNAL_BYTES, Transport, micros, millis, pick, seeded_rng, sparse_pause,
-    thresholds, usual_links,
+    Clients, KeyShape, Knobs, LOG_BYTES, LONG_DOWN_TIME, LastFault, Links, Mix, PROPHET_NODES, RARE_HEARTBEAT,
+    REQUESTS_MAX, TRIAL_WAL_BYTES, Transport, WAL_BYTES, micros, millis, pick, seeded_rng, sparse_pause, thresholds,
+    usual_links,
 };
 
 /// The fraction of the seeds that keep their drawn shard capacity, so that shards split if it is small.
@@ -84,7 +84,7 @@ impl Knobs {
     pub(crate) fn for_trial(mut self) -> Self {
         thresholds::remove_tiny(&mut self.thresholds);
         if self.has_transactions() {
-            self.journal_bytes_max = self.journal_bytes_max.max(TRIAL_JOURNAL_BYTES);
+            self.journal_bytes_max = self.journal_bytes_max.max(TRIAL_WAL_BYTES);
         }
         let starts = self.starts.iter().map(|start| millis(200).min(*start)).collect();
         Knobs { requests_max: REQUESTS_MAX, last_faults: LastFault::draw(self.seed), starts, ..self }
@@ -169,10 +169,7 @@ impl Knobs {
                 &[(micros(20), micros(100)), (micros(50), millis(2)), (millis(1), millis(8))],
             ),
             // These sizes range from a checkpoint every few commits to hardly any.
-            journal_bytes_max: pick(
-                &mut seeded_rng(seed, "checkpoint"),
-                &[8 << 10, 32 << 10, 128 << 10, JOURNAL_BYTES],
-            ),
+            journal_bytes_max: pick(&mut seeded_rng(seed, "checkpoint"), &[8 << 10, 32 << 10, 128 << 10, WAL_BYTES]),
             // These limits range from shrinking the file at every start to never. A file has a few hundred kilobytes,
             // and grows by doubling.
             file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),

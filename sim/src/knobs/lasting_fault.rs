@@ -159,7 +159,7 @@ impl LastingFault {
     }
 
     /// Returns whether the fault flips bits or deletes rows.
-    pub(crate) fn is_damage(self) -> bool {
+    pub(crate) fn is_corruption(self) -> bool {
         use LastingFault::{ColdDamage, DamagedFiles, DamagedValues, LastCopy, LostValues, WrongBlock};
         matches!(
             self,

@@ -19,7 +19,7 @@ const CONTRADICTIONS: [(&str, &str, &str); 7] = [
 ];
 
 /// Makes a random mistake in the default file, and panics unless the parser rejects it and names the key.
-pub(super) fn demand_refusal(file: &str, rng: &mut Rng) {
+pub(super) fn require_refusal(file: &str, rng: &mut Rng) {
     let (path, value, named) = if rng.chance(0.3) {
         let (path, value, named) = CONTRADICTIONS[rng.below(CONTRADICTIONS.len() as u64) as usize];
         (path, value.parse().expect("it is TOML"), named)
@@ -62,6 +62,6 @@ mod tests {
     #[test]
     fn mistakes_of_each_kind_are_named() {
         let mut rng = seeded_rng(1, "mistakes");
-        (0..400).for_each(|_| demand_refusal("node0.toml", &mut rng));
+        (0..400).for_each(|_| require_refusal("node0.toml", &mut rng));
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn read_as_saved(text: &str, file: &str, mut rng: Rng) -> Result<Conf
         _ => saved.into_bytes(),
     };
     if rng.chance(0.2) {
-        mistaken::demand_refusal(file, &mut rng);
+        mistaken::require_refusal(file, &mut rng);
     }
     let read = text::read_normalized_text(&bytes[..]).expect("it is UTF-8 or UTF-16");
     assert_eq!(read, format!("{misspelt}{text}"), "{file} is misread");

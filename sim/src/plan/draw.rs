@@ -8,7 +8,7 @@ use matrixkv::{probe, types::Rng};
 use super::{Plan, Profile, Quiet, Timed, profile::Frequency};
 use crate::{
     fault::{
-        BadNames, CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, InnerCalls, Isolate, Kill, Kind, Pause, Upkeep,
+        BadNames, CONTACT_MARGIN, EMPTY_TIMEOUT, Fault, FaultType, InnerCalls, Isolate, Kill, Kind, Pause, Upkeep,
         WrongAddress, needs_no_link,
     },
     knobs::{Knobs, seeded_rng},
@@ -69,7 +69,7 @@ impl Plan {
             let lasts = plan.heal_at - until;
             plan = plan.fail_for_good(knobs, node, failing, until, lasts);
         }
-        plan.keep_bearable(knobs);
+        plan.keep_survivable(knobs);
         let chance = profile.frequency(InnerCalls::NAME).map_or(0.0, |frequency| frequency.chance);
         if seeded_rng(knobs.seed, "has faults at inner calls").chance(chance) {
             plan = plan.with_inner_calls(knobs, &[]);
@@ -88,7 +88,7 @@ impl Plan {
     }
 
     /// Removes the faults that, combined with others, would break the [rules for plans](super).
-    pub(crate) fn keep_bearable(&mut self, knobs: &Knobs) {
+    pub(crate) fn keep_survivable(&mut self, knobs: &Knobs) {
         self.keep_health_in_reach();
         self.drop_beside("old-folder", &["empty-folder"]);
         self.keep_names_right();
@@ -100,7 +100,7 @@ impl Plan {
         }
         self.keep_majorities();
         self.keep_replicas(knobs);
-        self.make_calm_before_damage();
+        self.make_calm_before_corruption();
     }
 
     /// Adds one fault at inner calls, which enables most sites of `areas` and a quarter of the others. It lasts until
@@ -152,8 +152,8 @@ impl Plan {
 
     /// Returns the period after the loss of a data directory in which no other fault may happen, if the plan has one.
     pub fn quiet(&self, knobs: &Knobs) -> Option<Quiet> {
-        let loss = self.faults.iter().find(|timed| timed.fault.loses_a_folder())?;
-        let until = loss.at + EMPTY_PATIENCE + loss.fault.lasts() + knobs.founding_wait + CONTACT_MARGIN;
+        let loss = self.faults.iter().find(|timed| timed.fault.loses_a_data_dir())?;
+        let until = loss.at + EMPTY_TIMEOUT + loss.fault.lasts() + knobs.founding_wait + CONTACT_MARGIN;
         Some(Quiet { from: loss.at, until })
     }
 
@@ -222,7 +222,7 @@ impl Plan {
 
     /// Removes the other faults around the last corruption or voter removal. Those wait for a fully replicated cluster,
     /// which they would rarely find while other faults are active.
-    fn make_calm_before_damage(&mut self) {
+    fn make_calm_before_corruption(&mut self) {
         let needs_calm = |fault: &Fault| {
             matches!(fault, Fault::Damage(_) | Fault::BitFlip(_) | Fault::BitRot(_) | Fault::RemoveVoter(_))
         };
@@ -245,7 +245,7 @@ impl Plan {
         let Some(quiet) = self.quiet(knobs) else { return };
         self.faults.retain(|Timed { at, fault, .. }| {
             let over_before = !fault.waits() && *at + fault.lasts() + CONTACT_MARGIN < quiet.from;
-            fault.loses_a_folder() || over_before || *at > quiet.until
+            fault.loses_a_data_dir() || over_before || *at > quiet.until
         });
     }
 }
@@ -255,7 +255,7 @@ impl Plan {
 fn draw_timed(kind: &Kind, knobs: &Knobs, until: Duration, rng: &mut Rng) -> Timed {
     let (earliest, latest) = match kind.name {
         "lose-majority" => (until / 6, until * 2 / 3),
-        _ if kind.loses_a_folder => (until / 3, until * 2 / 3),
+        _ if kind.loses_a_data_dir => (until / 3, until * 2 / 3),
         _ => (Duration::from_millis(500).min(until), until),
     };
     let at = rng.duration(earliest, latest);
@@ -319,7 +319,7 @@ mod tests {
             let Some(quiet) = plan.quiet(&knobs) else { continue };
             for Timed { at, fault, .. } in &plan.faults {
                 let apart = !fault.waits() && *at + fault.lasts() < quiet.from || *at > quiet.until;
-                assert!(apart || fault.loses_a_folder(), "seed {seed}: {fault} at {at:?} in {quiet:?}");
+                assert!(apart || fault.loses_a_data_dir(), "seed {seed}: {fault} at {at:?} in {quiet:?}");
             }
         }
     }

@@ -19,7 +19,7 @@ use matrixkv::probe;
 use crate::{
     check::{Finding, Invariant, Observer, ledger::Ledger},
     history::{Event, EventType},
-    script::{Asked, Step},
+    script::{SentRequest, Step},
     show,
 };
 
@@ -53,7 +53,7 @@ pub struct Record {
     /// The keys whose operations are left out of the history.
     excused: Arc<Mutex<BTreeSet<String>>>,
     look: Arc<Mutex<Option<Look>>>,
-    asked: Arc<Mutex<Vec<Asked>>>,
+    asked: Arc<Mutex<Vec<SentRequest>>>,
     /// Prints a progress line. Set only by `aloud`.
     print: Option<fn(&str)>,
 }
@@ -169,7 +169,7 @@ impl Record {
     }
 
     /// Installs `look` to check the history incrementally as events are added.
-    pub fn judge_as_it_grows(&self, look: Look) {
+    pub fn check_as_it_grows(&self, look: Look) {
         *lock(&self.look) = Some(look);
     }
 
@@ -183,7 +183,7 @@ impl Record {
     /// Records that `client` starts `step` at `now`. Returns the request number to pass to [`Self::answered`].
     pub fn asks(&self, client: usize, step: Step, now: Duration) -> usize {
         let mut asked = lock(&self.asked);
-        asked.push(Asked { client, step, began: now, ended: now });
+        asked.push(SentRequest { client, step, began: now, ended: now });
         asked.len() - 1
     }
 
@@ -196,7 +196,7 @@ impl Record {
     }
 
     /// Removes and returns all requests, in the order in which they started.
-    pub fn take_asked(&self) -> Vec<Asked> {
+    pub fn take_sent_requests(&self) -> Vec<SentRequest> {
         std::mem::take(&mut *lock(&self.asked))
     }
 

@@ -63,12 +63,12 @@ pub fn led(recording: &Recording, end: u64) -> Vec<Led> {
         bands.extend(over.map(|(_, led)| Led(led.0, at, led.2, led.3, led.4, led.5)));
     };
     let mut states = recording.states.iter().filter(|(_, _, state)| *state == NodeState::Down).peekable();
-    for (at, node, fact) in &recording.facts {
+    for (at, node, event) in &recording.trace_events {
         while let Some((died, gone, _)) = states.next_if(|(died, ..)| died <= at) {
             close(&mut leading, micros(*died), &|led| led.2 == *gone);
         }
         let now = micros(*at);
-        match fact {
+        match event {
             TraceEvent::BecameLeader { shard, replica, term } => {
                 close(&mut leading, now, &|led| led.3 == shard.0 && led.4 < *term);
                 leading.entry(shard.0).or_insert(Led(now, end, *node, shard.0, *term, replica.0));
@@ -111,7 +111,7 @@ mod tests {
                 (6 * S, 1, NodeState::Paused),
             ],
             cuts: vec![(S, (0, 1), true), (2 * S, (0, 1), false), (3 * S, (1, 0), true)],
-            facts: vec![(3 * S, 0, leads(7, 70, 1)), (3 * S, 1, leads(8, 81, 1)), (5 * S, 1, leads(8, 82, 2))],
+            trace_events: vec![(3 * S, 0, leads(7, 70, 1)), (3 * S, 1, leads(8, 81, 1)), (5 * S, 1, leads(8, 82, 2))],
             ..Recording::default()
         };
         let s = S / 1000;

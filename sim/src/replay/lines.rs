@@ -152,12 +152,12 @@ fn raft(message: &RaftMessage) -> Described {
 }
 
 /// Returns all trace events except routine ones, such as disk commits, which say nothing about a shard.
-pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Marker> {
-    let shown = recording.facts.iter().filter_map(|(at, node, fact)| {
-        let (kind, shard) = kind(fact)?;
-        let text = match fact {
+pub fn trace_events(recording: &Recording, words: &mut Words) -> Vec<Marker> {
+    let shown = recording.trace_events.iter().filter_map(|(at, node, trace_event)| {
+        let (kind, shard) = kind(trace_event)?;
+        let text = match trace_event {
             TraceEvent::Decision(_, text) => text.clone(),
-            fact => format!("{fact:?}"),
+            trace_event => format!("{trace_event:?}"),
         };
         Some(Marker(at / 1000, Some(*node), words.of(kind), shard, words.of(cut(text))))
     });
@@ -165,8 +165,8 @@ pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Marker> {
 }
 
 /// Returns the kind and the shard (0 for none) of a trace event, or `None` for a routine one.
-fn kind(fact: &TraceEvent) -> Option<(&'static str, u64)> {
-    Some(match fact {
+fn kind(trace_event: &TraceEvent) -> Option<(&'static str, u64)> {
+    Some(match trace_event {
         TraceEvent::ReplicaOpened { shard, .. } => ("opened", shard.0),
         TraceEvent::VoteAboutToPersist { shard, .. } | TraceEvent::Voted { shard, .. } => ("voted", shard.0),
         TraceEvent::TransferringLeader { shard, .. } => ("hands over", shard.0),

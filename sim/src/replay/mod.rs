@@ -177,7 +177,7 @@ fn run<'a>(report: &'a Report) -> Run<'a> {
     let end = micros(report.simulated);
     let (knobs, recording) = (&report.knobs, &recorded.recording);
     let messages = lines::messages(recording, &mut words);
-    let mut events = lines::facts(recording, &mut words);
+    let mut events = lines::trace_events(recording, &mut words);
     events.extend(lines::faults(&recorded.faults, &mut words));
     events.sort_by_key(|event| event.0);
     let operations = operations(&recorded.history).expect("a recorded history is well-formed");

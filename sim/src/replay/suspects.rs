@@ -23,7 +23,7 @@ const VALUE_BYTES_MIN: usize = 3;
 
 /// A reason to doubt that the program has handled a write.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Doubt {
+enum Suspicion {
     Unknown,
     Interrupted,
     /// The outcome is unknown, and a later write of the same shape has succeeded on its key.
@@ -46,7 +46,7 @@ pub struct Suspect<'a> {
     pub place: usize,
     /// The key that best identifies the request: preferably one in the failure message, then the least used.
     pub key: Option<&'a Vec<u8>>,
-    doubt: Option<Doubt>,
+    doubt: Option<Suspicion>,
     naming: Option<Naming>,
     effect: Effect,
 }
@@ -62,9 +62,9 @@ impl Suspect<'_> {
 
     fn weight(&self) -> usize {
         let doubt = self.doubt.map_or(0, |doubt| match doubt {
-            Doubt::Unknown | Doubt::Interrupted => 3,
-            Doubt::Redone => 2,
-            Doubt::Retried => 1,
+            Suspicion::Unknown | Suspicion::Interrupted => 3,
+            Suspicion::Redone => 2,
+            Suspicion::Retried => 1,
         });
         let naming = self.naming.map_or(0, |naming| if naming == Naming::ByKey { 4 } else { 2 });
         doubt + naming + self.effect as usize
@@ -73,9 +73,9 @@ impl Suspect<'_> {
     /// Describes the evidence for the report.
     pub fn reason(&self) -> String {
         let doubt = self.doubt.map(|doubt| match doubt {
-            Doubt::Unknown | Doubt::Redone => "the program has not learnt the outcome of this write",
-            Doubt::Interrupted => "its machine crashed or was paused after this write",
-            Doubt::Retried => "this write was sent again",
+            Suspicion::Unknown | Suspicion::Redone => "the program has not learnt the outcome of this write",
+            Suspicion::Interrupted => "its machine crashed or was paused after this write",
+            Suspicion::Retried => "this write was sent again",
         });
         let naming = self.naming.map(|naming| match naming {
             Naming::ByKey => "the failure names its key",
@@ -103,11 +103,11 @@ pub fn rank<'a>(recorded: &'a Recorded, message: &str) -> Vec<Suspect<'a>> {
         let is_unknown = one.effect != Effect::Nothing && one.outcome() == Outcome::Unknown;
         let is_retried = one.retry_id.as_ref().is_some_and(|id| answered.contains(id));
         let doubt = if is_unknown && !is_retried && !written.contains(&(key, shape(one))) {
-            Some(Doubt::Unknown)
+            Some(Suspicion::Unknown)
         } else if interrupted.contains(&place) {
-            Some(Doubt::Interrupted)
+            Some(Suspicion::Interrupted)
         } else {
-            is_unknown.then_some(if is_retried { Doubt::Retried } else { Doubt::Redone })
+            is_unknown.then_some(if is_retried { Suspicion::Retried } else { Suspicion::Redone })
         };
         let is_named = |value: &Vec<u8>| value.len() >= VALUE_BYTES_MIN && has_bytes(message, value);
         let by_value = || one.values.iter().any(is_named).then_some(Naming::Loosely);
@@ -125,7 +125,7 @@ pub fn rank<'a>(recorded: &'a Recorded, message: &str) -> Vec<Suspect<'a>> {
     // Break ties. Among unknown outcomes prefer the earliest, where the mistake first shows. Among other requests
     // prefer the latest, which is closest to the failure.
     suspects.sort_by_key(|suspect| {
-        let is_unknown = suspect.doubt.is_some_and(|doubt| doubt != Doubt::Interrupted);
+        let is_unknown = suspect.doubt.is_some_and(|doubt| doubt != Suspicion::Interrupted);
         (Reverse(suspect.weight()), if is_unknown { suspect.place } else { usize::MAX })
     });
     suspects

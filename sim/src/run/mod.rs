@@ -107,7 +107,7 @@ pub(crate) fn run_in_world<T: Send + 'static>(
     work: impl AsyncFnOnce(&World) -> T + Send + 'static,
 ) -> (Option<T>, Report) {
     let (sender, result) = mpsc::channel();
-    let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), async move |world| {
+    let report = run_simulation(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), async move |world| {
         sender.send(work(&world).await).expect("the caller waits");
         world.abandon().await;
         world.now()
@@ -117,7 +117,7 @@ pub(crate) fn run_in_world<T: Send + 'static>(
 
 /// Runs `course` on a fresh thread and returns the report. `course` drives either the simulator's own clients and
 /// checks, or a user's program.
-pub(crate) fn run_course(options: Options, course: impl AsyncFnOnce(World) -> Duration + Send + 'static) -> Report {
+pub(crate) fn run_simulation(options: Options, course: impl AsyncFnOnce(World) -> Duration + Send + 'static) -> Report {
     run_on_thread(options, Box::new(|world| Box::pin(course(world))))
 }
 
@@ -184,7 +184,7 @@ fn run_here(options: Options, course: Driver, trace: Trace, watchdog: &Watchdog)
     let history = record.take_history();
     let is_cut_short = options.until == Until::FirstViolation && record.observer.reporter().is_violated();
     if !is_cut_short {
-        judge(&options.knobs, &options.plan, &record, &history, end);
+        check(&options.knobs, &options.plan, &record, &history, end);
         compare_with_model(&record, &history);
     }
     if options.bug.is_some() {
@@ -219,15 +219,15 @@ fn simulate(options: &Options, course: Driver, record: &Record, trace: &Trace) -
 
 /// Runs the checks that need the complete history: linearizability, serializability, and the progress that the plan
 /// requires. The verdicts go into `record`.
-pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Event], at: Duration) {
+pub(crate) fn check(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Event], at: Duration) {
     match linear::check(history) {
-        linear::Judgement::Linearizable => {}
-        linear::Judgement::Violated(finding) => {
+        linear::CheckResult::Linearizable => {}
+        linear::CheckResult::Violated(finding) => {
             record.observer.reporter().finding(Invariant::Linearizable, at, finding)
         }
-        linear::Judgement::Undecided(message) => _ = record.undecided.set(message),
+        linear::CheckResult::Undecided(message) => _ = record.undecided.set(message),
     }
-    if let Some((seen, finding)) = record.ledger.judge(&fast_clocks(plan)) {
+    if let Some((seen, finding)) = record.ledger.check(&fast_clocks(plan)) {
         record.observer.reporter().finding(Invariant::Transactions, seen, finding);
     }
     let keys = (0..knobs.keys).map(|key| knobs.key(key));
@@ -260,7 +260,7 @@ pub(crate) fn compare_with_model(record: &Record, history: &[Event]) {
             _ => {}
         }
     }
-    let wrong = record.observer.requests().judge(&record.observer.model(), &witness_keys());
+    let wrong = record.observer.requests().check(&record.observer.model(), &witness_keys());
     for violation in wrong {
         record.observer.reporter().add(violation);
     }

@@ -18,7 +18,7 @@ use crate::{
     plan::Plan,
     plan_file::PlanFile,
     record::{Counters, DONE, REFUSED, Record, UNKNOWN},
-    script::Asked,
+    script::SentRequest,
     show::shell_word,
 };
 
@@ -62,7 +62,7 @@ pub struct Report {
     /// The events that led to the first violation.
     pub story: Story,
     /// The clients' requests.
-    pub asked: Vec<Asked>,
+    pub asked: Vec<SentRequest>,
     /// The data for the HTML page, if the run was recorded.
     pub recorded: Option<Recorded>,
     /// The run's counters.
@@ -101,7 +101,7 @@ impl Report {
             violations,
             undecided: record.undecided.get().cloned(),
             story,
-            asked: record.take_asked(),
+            asked: record.take_sent_requests(),
             recorded: None,
             counters: record.counters(),
             trace_hash: None,

@@ -19,10 +19,10 @@ use crate::{
     check::{Invariant, Violation},
     minimise::Case,
     nemesis::Tasks,
-    orders::{Orders, wait_until_whole},
+    orders::{Orders, wait_until_replicated},
     plan::Plan,
     record::Transcript,
-    run::{Options, Report, run_course, start_nodes},
+    run::{Options, Report, run_simulation, start_nodes},
     show,
     world::World,
 };
@@ -50,7 +50,7 @@ pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, reco
         end
     };
     let options = Options { recording, ..Options::of_plan(case.knobs.clone(), case.plan.clone()) };
-    let mut report = run_course(options, course);
+    let mut report = run_simulation(options, course);
     report.violations.retain(|violation| JUDGED.contains(&violation.invariant));
     report.violations.iter_mut().for_each(explain);
     if let Some(recorded) = &mut report.recorded {
@@ -62,7 +62,7 @@ pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, reco
 async fn drive(shared: Arc<Shared>, program: Program, plan: &Plan, time_limit: Duration) -> Result<(), String> {
     let world = &shared.world;
     start_nodes(world);
-    wait_until_whole(world).await?;
+    wait_until_replicated(world).await?;
     let (orders, obey) = Orders::start::<Tasks>(world, plan);
     let ending = shared.clone();
     let test = move |sim| {

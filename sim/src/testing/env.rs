@@ -181,10 +181,10 @@ impl TestStream {
     }
 
     /// Records received bytes. At the start of a response, decides whether to break the connection instead.
-    fn note_answer(&mut self, bytes: &[u8]) {
+    fn note_response(&mut self, bytes: &[u8]) {
         let world = &self.shared.world;
         if std::mem::take(&mut self.is_asked) {
-            self.is_broken = !bytes.is_empty() && self.rng.chance(world.answer_loss());
+            self.is_broken = !bytes.is_empty() && self.rng.chance(world.response_loss());
         }
         self.conversation.received(world.now(), bytes, self.is_broken);
     }
@@ -204,7 +204,7 @@ impl AsyncRead for TestStream {
         self.check()?;
         let before = out.filled().len();
         ready!(Pin::new(&mut self.inner).poll_read(cx, out))?;
-        self.note_answer(&out.filled()[before..]);
+        self.note_response(&out.filled()[before..]);
         Poll::Ready(self.check().inspect_err(|_| out.set_filled(before)))
     }
 }

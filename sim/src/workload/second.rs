@@ -42,8 +42,8 @@ pub struct Driver {
     pub follow: for<'a> fn(&'a World, &'a Plan) -> LocalBoxFuture<'a, ()>,
     /// Injects the faults of a plan that begins now, and heals them at its end.
     pub inject: for<'a> fn(&'a World, &'a Plan) -> LocalBoxFuture<'a, ()>,
-    /// See [`judge_clients`].
-    pub judge_clients: fn(&World),
+    /// See [`check_clients`].
+    pub check_clients: fn(&World),
 }
 
 /// The driver, shared by all runs.
@@ -102,15 +102,15 @@ pub async fn run(first: &World, name: &str, knobs: Knobs, story: impl AsyncFnOnc
     world.net().keep_old_envelopes();
     let is_complete = story(world.clone()).await.is_some();
     // Check the history even after a failed step, because it may show the cause.
-    judge_clients(&world);
+    check_clients(&world);
     world.abandon().await;
     reporter.end_cluster();
     is_complete
 }
 
 /// Checks the requests so far, and removes them from the record.
-pub fn judge_clients(world: &World) {
-    (driver().judge_clients)(world);
+pub fn check_clients(world: &World) {
+    (driver().check_clients)(world);
 }
 
 /// Runs the ordinary workloads under faults of the given `kinds`. The nodes must be running, and are stopped
@@ -118,8 +118,8 @@ pub fn judge_clients(world: &World) {
 pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()> {
     let shown = eventually(world, async || settings::shown(&probe::get(world, 0, "/config").await?)).await?;
     world.intend(|intents| intents.settings.adopt(shown, world.now()));
-    demand_whole(world).await?;
-    verification::demand_sound(world).await.then_some(())?;
+    require_recovery(world).await?;
+    verification::require_no_corruption(world).await.then_some(())?;
     let (now, knobs) = (world.now(), world.knobs());
     let mut plan = Plan { heal_at: now + LENGTH * 9 / 10, ..Plan::empty(now + LENGTH) };
     for nth in 1..=4 {
@@ -131,7 +131,7 @@ pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()
         plan = plan.with(now, InnerCalls::aimed_at(&[], LENGTH * 9 / 10, knobs, rng));
     }
     (driver().follow)(world, &plan).await;
-    judge_clients(world);
+    check_clients(world);
     no_violation(world)
 }
 
@@ -186,7 +186,7 @@ pub async fn eventually<T>(world: &World, mut reach: impl AsyncFnMut() -> Result
 }
 
 /// Waits until all nodes are ready, and every shard and Prophet's group have all their voters.
-pub async fn demand_whole(world: &World) -> Option<()> {
+pub async fn require_recovery(world: &World) -> Option<()> {
     eventually(world, async || {
         for node in all(world) {
             probe::get(world, node, "/ready?strict=true").await?;
@@ -233,12 +233,12 @@ pub async fn kill(world: &World, nodes: &[usize], kind: KillKind) {
 
 /// Shuts these nodes down gracefully.
 pub async fn stop(world: &World, nodes: &[usize]) -> Option<()> {
-    nodes.iter().for_each(|node| _ = world.ask_to_stop(*node));
-    demand_exit(world, nodes, "it was asked to stop").await
+    nodes.iter().for_each(|node| _ = world.request_stop(*node));
+    require_exit(world, nodes, "it was asked to stop").await
 }
 
 /// Waits until `nodes` have exited. If one keeps running, reports a violation that cites `reason`.
-pub async fn demand_exit(world: &World, nodes: &[usize], reason: &str) -> Option<()> {
+pub async fn require_exit(world: &World, nodes: &[usize], reason: &str) -> Option<()> {
     let until = world.now() + World::SETTLES_WITHIN;
     while let Some(node) = nodes.iter().find(|node| matches!(world.state(**node), State::Up | State::Stopping)) {
         if world.now() > until {

@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Returns the probability that the next response to a machine is dropped.
-    pub fn answer_loss(&self) -> f64 {
+    pub fn response_loss(&self) -> f64 {
         self.machines().links.loss()
     }
 

@@ -97,7 +97,7 @@ struct Node {
     /// Increases at each start and kill, so that a late report from an earlier process can be recognised.
     incarnation: u64,
     stop: SignalSender,
-    lost_folder: bool,
+    lost_data_dir: bool,
     /// Whether the data directory was replaced by an old copy.
     is_old_copy: bool,
     /// Whether peers may detect that the data directory is stale, and make the node exit. Unlike with `is_old_copy`,
@@ -175,7 +175,7 @@ impl World {
         let net = Net::new(knobs.seed, trace.clone());
         net.set_default_policy(knobs.links.policy());
         if knobs.transport == Transport::Datagrams {
-            net.harm_envelopes();
+            net.degrade_envelopes();
         }
         for (a, b) in knobs.distant_pairs() {
             net.set_distance(a, b, knobs.zone_distance);
@@ -234,7 +234,7 @@ impl World {
     }
 
     /// Reports a violation: an administrative request got a wrong response or had a wrong effect.
-    pub fn misleads(&self, message: String) {
+    pub fn report_wrong_admin_response(&self, message: String) {
         self.record().violation(Invariant::Administration, self.now(), message);
     }
 
@@ -350,13 +350,13 @@ impl World {
     }
 
     /// Returns whether any node has permanently lost its data directory.
-    pub fn lost_a_folder(&self) -> bool {
-        self.nodes().iter().any(|node| node.lost_folder)
+    pub fn lost_a_data_dir(&self) -> bool {
+        self.nodes().iter().any(|node| node.lost_data_dir)
     }
 
     /// Returns whether `node` has permanently lost its data directory.
-    pub fn lost_its_folder(&self, node: usize) -> bool {
-        self.nodes()[node].lost_folder
+    pub fn lost_its_data_dir(&self, node: usize) -> bool {
+        self.nodes()[node].lost_data_dir
     }
 
     /// Returns whether a lost data directory has left a node down or a replica unreplaced. Checks that need a complete
@@ -366,18 +366,18 @@ impl World {
             self.nodes_in(State::Up).len() < self.0.knobs.nodes
                 || self.0.record.observer.model().shards.misses_a_replica()
         };
-        self.lost_a_folder() && has_gap()
+        self.lost_a_data_dir() && has_gap()
     }
 
     /// Returns whether a merge is blocked on a replica whose data directory was lost and that has not been replaced.
     pub fn has_stuck_merge(&self) -> bool {
-        self.lost_a_folder() && self.0.record.observer.model().shards.has_stuck_merge()
+        self.lost_a_data_dir() && self.0.record.observer.model().shards.has_stuck_merge()
     }
 
     /// Returns whether another data directory may be destroyed once all groups have their voters. A second loss is safe
     /// only if the first store's replicas get rebuilt elsewhere, which requires that store to be declared down.
-    pub fn may_lose_a_folder(&self) -> bool {
-        !self.lost_a_folder() || !self.0.knobs.forgives_silence() && self.0.knobs.replicas <= self.0.knobs.nodes
+    pub fn may_lose_a_data_dir(&self) -> bool {
+        !self.lost_a_data_dir() || !self.0.knobs.forgives_silence() && self.0.knobs.replicas <= self.0.knobs.nodes
     }
 
     /// Returns the clock of the current incarnation of `node`, or `None` unless the node is up.
@@ -494,7 +494,7 @@ impl Node {
             state: State::NotStarted,
             incarnation: 0,
             stop: SignalSender::new(),
-            lost_folder: false,
+            lost_data_dir: false,
             is_old_copy: false,
             may_be_refused: false,
             has_corrupt_file: false,

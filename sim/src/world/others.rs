@@ -66,7 +66,7 @@ impl World {
 
     /// Replaces the data directory of the stopped `node` with `image`. With `may_be_refused`, the node is allowed to
     /// exit if its peers find the copy stale.
-    pub(crate) fn give_folder(&self, node: usize, image: &Image, may_be_refused: bool) {
+    pub(crate) fn give_data_dir(&self, node: usize, image: &Image, may_be_refused: bool) {
         let state = self.state(node);
         assert!(matches!(state, State::NotStarted | State::Down | State::Gone), "node{node} still runs");
         self.disk(node).put_back(image);

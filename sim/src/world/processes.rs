@@ -35,7 +35,7 @@ impl World {
     }
 
     /// Returns whether the files of `node` were corrupted on disk.
-    pub fn is_spoiled(&self, node: usize) -> bool {
+    pub fn is_corrupted(&self, node: usize) -> bool {
         self.nodes()[node].has_corrupt_file
     }
 
@@ -50,7 +50,7 @@ impl World {
     }
 
     /// Flips a bit like `spoil`, but on a running node, which may still have the original bytes cached.
-    pub fn spoil_running(&self, node: usize, file: &str, bytes: Range<u64>) {
+    pub fn corrupt_running(&self, node: usize, file: &str, bytes: Range<u64>) {
         let slot = &mut self.nodes()[node];
         slot.has_corrupt_file |= slot.disk.flip_bit(file, Some(bytes));
     }
@@ -105,12 +105,12 @@ impl World {
             return;
         }
         let was_corrupt = std::mem::take(&mut self.nodes()[node].has_corrupt_file);
-        if !was_corrupt && !self.lost_its_folder(node) {
+        if !was_corrupt && !self.lost_its_data_dir(node) {
             self.0.record.violation(Invariant::Recovery, self.now(), format!("node{node} gives up sound files"));
         }
-        self.nodes()[node].lost_folder = true;
+        self.nodes()[node].lost_data_dir = true;
         self.0.record.count("flipped bits that were noticed", u64::from(was_corrupt));
-        self.0.record.observer.lost_folder(node);
+        self.0.record.observer.lost_data_dir(node);
     }
 
     /// Kills the tasks left over from an incarnation that exited on its own.
@@ -167,9 +167,9 @@ impl World {
                 if slot.has_corrupt_file =>
             {
                 slot.state = State::Gone;
-                slot.lost_folder = true;
+                slot.lost_data_dir = true;
                 self.0.record.count("flipped bits that were noticed", 1);
-                self.0.record.observer.lost_folder(node);
+                self.0.record.observer.lost_data_dir(node);
                 return;
             }
             Err(NodeError::DiskStalled(limit)) if stall.is_some() || slot.disk.slowest_commit() > limit => {
@@ -278,7 +278,7 @@ impl World {
     }
 
     /// Requests a graceful shutdown of `node`. Returns false if it is not running.
-    pub fn ask_to_stop(&self, node: usize) -> bool {
+    pub fn request_stop(&self, node: usize) -> bool {
         let slot = &mut self.nodes()[node];
         if slot.state != State::Up {
             return false;
@@ -313,23 +313,23 @@ impl World {
     }
 
     /// Permanently replaces the data directory of a node that is down with an empty one.
-    pub fn lose_folder(&self, node: usize) {
+    pub fn lose_data_dir(&self, node: usize) {
         let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
         slot.disk = new_disk(&self.0.knobs, node, &self.0.trace);
-        slot.lost_folder = true;
-        self.0.record.observer.lost_folder(node);
+        slot.lost_data_dir = true;
+        self.0.record.observer.lost_data_dir(node);
     }
 
     /// Gives a stopped node an empty data directory, in a procedure where an administrator removes or gives up its
     /// store. The directory does not count as lost, because the cluster ends up complete again. An original Prophet
     /// member is expected to rejoin, and is configured with the other members, as docs/disasters.md requires.
-    pub fn replace_folder(&self, node: usize) {
+    pub fn replace_data_dir(&self, node: usize) {
         let slot = &mut self.nodes()[node];
         assert!(matches!(slot.state, State::NotStarted | State::Down | State::Gone), "node{node} still runs");
         slot.disk = new_disk(&self.0.knobs, node, &self.0.trace);
         (slot.joins, slot.is_dismissed, slot.was_refused, slot.may_be_refused) = (true, false, false, false);
-        self.0.record.observer.lost_folder(node);
+        self.0.record.observer.lost_data_dir(node);
         self.intend(|intents| intents.members.extend((node < self.0.knobs.prophet_nodes).then_some(node)));
     }
 
@@ -374,15 +374,15 @@ impl World {
         let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
         slot.disk.put_back(image);
-        (slot.lost_folder, slot.is_old_copy) = (true, true);
-        self.0.record.observer.lost_folder(node);
+        (slot.lost_data_dir, slot.is_old_copy) = (true, true);
+        self.0.record.observer.lost_data_dir(node);
     }
 
     /// Kills `node` and keeps it down permanently, because its data directory is an old copy.
     pub fn take_away(&self, node: usize) {
         self.end(node, KillKind::Power);
         self.nodes()[node].state = State::Gone;
-        self.0.record.observer.lost_folder(node);
+        self.0.record.observer.lost_data_dir(node);
     }
 
     /// Returns the nodes whose disk lost power during an operation, and that the world has not killed yet.

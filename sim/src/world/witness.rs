@@ -51,10 +51,10 @@ impl MessageChecks {
 struct NodeObserver(World, usize);
 
 impl Witness for NodeObserver {
-    fn fact(&self, fact: &TraceEvent) {
+    fn on_event(&self, event: &TraceEvent) {
         let NodeObserver(ref world, node) = *self;
-        world.record().observer.fact(node, world.now(), fact);
-        match fact {
+        world.record().observer.on_event(node, world.now(), event);
+        match event {
             TraceEvent::ReplicaOpened { shard, .. } if *shard != ShardId::METADATA => {
                 world.nodes()[node].is_store = true
             }
@@ -119,7 +119,7 @@ impl World {
                     return;
                 }
                 self.record().count("promises compared with a disk", 1);
-                let Err(why) = promise.judge(&self.disk(node)) else { return };
+                let Err(why) = promise.check(&self.disk(node)) else { return };
                 (Invariant::Durable, why)
             }
         };

@@ -13,12 +13,12 @@ use matrixkv_sim::testing::{Sim, Test};
 
 type Cache = Arc<Mutex<BTreeMap<Bytes, Bytes>>>;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn follow(sim: Sim, cache: Cache, reads_again: bool) {
     // A crashed machine restarts with empty memory.
     cache.lock().unwrap().clear();
-    let mut watch = sim.client().with_retries(PATIENCE).watch(Keys::prefix("price/"), Start::List).await.unwrap();
+    let mut watch = sim.client().with_retries(TIMEOUT).watch(Keys::prefix("price/"), Start::List).await.unwrap();
     loop {
         let event = watch.event().await.unwrap();
         let mut cache = cache.lock().unwrap();
@@ -36,7 +36,7 @@ async fn the_cache_ends_as_the_cluster(sim: Sim, reads_again: bool) {
     let cache = Cache::default();
     let followed = cache.clone();
     sim.machine("cache", move |sim| follow(sim, followed.clone(), reads_again));
-    let (client, mut number) = (sim.client().with_retries(PATIENCE), 0);
+    let (client, mut number) = (sim.client().with_retries(TIMEOUT), 0);
     while !sim.is_healed() {
         client.set(format!("price/{}", number + 3), "9".repeat(200)).await.unwrap();
         client.delete(format!("price/{number}")).await.unwrap();

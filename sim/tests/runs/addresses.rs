@@ -48,9 +48,9 @@ fn adds_without_prophet(bug: Option<Bug>) -> bool {
     let report = passes(Options { bug, recording: true, ..Options::of_plan(knobs, plan) });
     let recorded = report.recorded.as_ref().expect("the run was recorded");
     assert!(recorded.faults.iter().any(|(_, what)| what.contains("node0")), "{:?}", recorded.faults);
-    let mut facts = recorded.recording.facts.iter();
-    let added =
-        facts.find(|(.., fact)| matches!(fact, TraceEvent::DescriptorChanged { shard, .. } if shard.peers.len() == 4));
+    let mut trace_events = recorded.recording.trace_events.iter();
+    let added = trace_events
+        .find(|(.., event)| matches!(event, TraceEvent::DescriptorChanged { shard, .. } if shard.peers.len() == 4));
     u128::from(added.expect("Prophet repeats its order").0) < secs(20).as_nanos()
 }
 

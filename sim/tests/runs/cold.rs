@@ -183,7 +183,7 @@ impl Node {
 
     /// Runs `work` and asserts that it reads cold rows, that turns block for at most 2% of its pages, and that readers
     /// block at most once per `pages_per_wait` pages.
-    fn judge(&mut self, what: &str, pages_per_wait: u64, work: impl FnOnce(&mut Node)) {
+    fn check(&mut self, what: &str, pages_per_wait: u64, work: impl FnOnce(&mut Node)) {
         self.disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
         self.cost = Cost::default();
         work(self);
@@ -202,17 +202,17 @@ impl Node {
 #[test]
 fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     let mut node = Node::filled(store_disk());
-    node.judge("gets", 1, |node| {
+    node.check("gets", 1, |node| {
         for (number, answer) in (0..).zip(node.ask((0..1000).map(|number| Op::get(key(number))))) {
             assert_matches!(answer, OpResult::Found(Some(found), _) if found.value == value(number));
         }
     });
-    node.judge("puts", 5, |node| {
+    node.check("puts", 5, |node| {
         for first in (1000..2000).step_by(50) {
             node.ask((first..first + 50).map(|number| Op::set(key(number), value(number))));
         }
     });
-    node.judge("an export", 5, |node| {
+    node.check("an export", 5, |node| {
         let (mut next, mut rows) = (Some((Bytes::new(), None)), 0);
         while let Some((from, view)) = next {
             let op = Op::Export { from, view, bytes_max: 256 << 10, wants_ttls: false };
@@ -222,7 +222,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
         }
         assert_eq!(rows, KEYS);
     });
-    node.judge("a list", 5, |node| {
+    node.check("a list", 5, |node| {
         node.ask([Op::Range(Box::new(RangeOp::ListForWatch {
             range: KeyRange::all(),
             rows_max: u32::MAX,
@@ -231,7 +231,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     });
     // A short scan page is read inside a turn, and a long one is offloaded.
     for (rows_max, pages_per_wait) in [(15, 1), (2000, 5)] {
-        node.judge("a reverse scan", pages_per_wait, |node| {
+        node.check("a reverse scan", pages_per_wait, |node| {
             let mut keys = Vec::new();
             let mut end = Some(Vec::new());
             while let Some(range) = end.map(|end| KeyRange { start: b"8".to_vec(), end }) {
@@ -248,14 +248,14 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     node.ask([scan(KeyRange::all(), Order::Descending, 10)]);
     let scanned = rows_scanned() - before;
     assert!((10..40).contains(&scanned), "the last ten keys have cost {scanned} rows");
-    node.judge("a deletion", 5, |node| {
+    node.check("a deletion", 5, |node| {
         let range = KeyRange { start: b"c".to_vec(), end: Vec::new() };
         node.ask([Op::Range(Box::new(RangeOp::Delete(range)))]);
     });
     assert!(node.rows() < KEYS as usize * 4 / 5);
-    node.judge("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins_boundary: false }])));
+    node.check("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins_boundary: false }])));
     assert_eq!(node.store.find_stats_mismatches(&node.engine.view()).unwrap(), []);
-    node.judge("the removal of a replica", 5, |node| {
+    node.check("the removal of a replica", 5, |node| {
         node.settle([Input::RemovedByProphet(ReplicaRemovalNotice {
             shard: SHARD,
             replica: ReplicaId(1),

@@ -8,8 +8,8 @@ use matrixkv::types::TraceEvent;
 use matrixkv_sim::{
     check::Moment,
     fault::{
-        Access, ArmedCrash, BadLinks, CheckpointCrash, CutOneWay, DiskError, DiskStall, Drain, EmptyFolder, Fault,
-        Harm, Isolate, Kill, KillLoop, PowerLoss, PowerLossAll, Reset, Worse,
+        Access, ArmedCrash, BadLinks, CheckpointCrash, CutOneWay, Degradation, DiskError, DiskStall, Drain,
+        EmptyFolder, Fault, Isolate, Kill, KillLoop, NodeFault, PowerLoss, PowerLossAll, Reset,
     },
     history::Function,
     knobs::{KeyShape, Knobs, Links, Transport},
@@ -41,7 +41,7 @@ pub fn leader_killed_with_proposals_in_flight() {
 #[ignore = "long: run by `just soak`"]
 pub fn power_lost_right_after_a_vote() {
     for seed in [4, 104] {
-        let crash = |n: u32| at_moment(Moment::Voted, millis(u64::from(n) / 4), Harm::PowerLoss, millis(300));
+        let crash = |n: u32| at_moment(Moment::Voted, millis(u64::from(n) / 4), NodeFault::PowerLoss, millis(300));
         must_survive(busy(seed), with_elections(repeated(secs(6), millis(1500), 16, crash)), "at-moment", 10);
     }
 }
@@ -52,7 +52,8 @@ pub fn power_lost_right_after_a_vote() {
 #[ignore = "long: run by `.ci/run`"]
 fn power_lost_inside_the_commit_of_a_vote() {
     for seed in [304, 404] {
-        let crash = |n: u32| at_moment(Moment::Voting, secs(0), Harm::ArmedCrash(1 + u64::from(n) % 3), millis(300));
+        let crash =
+            |n: u32| at_moment(Moment::Voting, secs(0), NodeFault::ArmedCrash(1 + u64::from(n) % 3), millis(300));
         must_survive(busy(seed), with_elections(repeated(secs(6), millis(1200), 20, crash)), "at-vote", 12);
     }
 }
@@ -152,15 +153,15 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
         let plan = plan.must_serve(secs(10), secs(14)).must_serve(secs(14), secs(32));
         let report = must_hold_recorded(knobs, plan);
         at_least(&report, "fault cut-one-way", 4);
-        let facts = &report.recorded.as_ref().expect("the run was recorded").recording.facts;
+        let trace_events = &report.recorded.as_ref().expect("the run was recorded").recording.trace_events;
         let mut leaders = BTreeMap::new();
-        for (at, winner, fact) in facts {
-            let (at, TraceEvent::BecameLeader { shard, .. }) = (Duration::from_nanos(*at), fact) else { continue };
+        for (at, winner, event) in trace_events {
+            let (at, TraceEvent::BecameLeader { shard, .. }) = (Duration::from_nanos(*at), event) else { continue };
             let before = leaders.insert(shard, *winner);
             // Also check elections caused by the node's return, but not those caused by the faults at the end of the
             // run.
             let is_judged = (secs(8)..LENGTH).contains(&at);
-            assert!(!is_judged || before == Some(node) && *winner != node, "{fact:?} at {at:?}\n{report}");
+            assert!(!is_judged || before == Some(node) && *winner != node, "{event:?} at {at:?}\n{report}");
         }
     }
 }
@@ -182,7 +183,7 @@ pub fn one_way_cuts() {
 pub fn a_storm_of_duplicate_and_late_envelopes() {
     let knobs = Knobs { think_max: millis(200), ..few_keys(57) };
     let links = Links { loss: 0.3, duplicate: 0.3, late: 0.2, late_by: secs(1), ..knobs.links };
-    let storm = BadLinks { kind: Worse::Duplicate, links, lasts: secs(20) };
+    let storm = BadLinks { kind: Degradation::Duplicate, links, lasts: secs(20) };
     let kill = |n: u32| Kill { node: Target::Leader(n.into()), down: millis(300) };
     let plan = Plan::empty(LENGTH).with(secs(6), storm).every(secs(8), secs(4), 4, kill);
     let report = must_survive(knobs, plan, "duplicate", 1);

@@ -2,7 +2,7 @@
 //! leader.
 
 use matrixkv_sim::{
-    fault::{Harm, Kill, PowerLossAll},
+    fault::{Kill, NodeFault, PowerLossAll},
     knobs::{KeyShape, Knobs},
     plan::Plan,
     target::Target,
@@ -42,7 +42,7 @@ fn sequencers_change() {
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn commits_of_replaced_sequencers_come_late() {
-    let pause = |_| at_probe("an etcd sequencer sends a commit with revisions", Harm::Pause, secs(4));
+    let pause = |_| at_probe("an etcd sequencer sends a commit with revisions", NodeFault::Pause, secs(4));
     // Use a long deadline: the node would abandon the commit if its deadline passed during the pause.
     let knobs = Knobs { request_deadline: secs(6), ..serving_etcd(1, 8) };
     let report = must_survive(knobs, repeated(secs(4), secs(5), 5, pause), "at-probe", 3);

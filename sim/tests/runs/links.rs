@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::*;
 use matrixkv_sim::{
-    fault::{BadLinks, CutPair, Fault, Flapping, Isolate, Kill, Reset, Stranger, Swizzle, Who, Worse},
+    fault::{BadLinks, CutPair, Degradation, Fault, Flapping, Isolate, Kill, Reset, Stranger, Swizzle, Who},
     knobs::{Knobs, Transport},
     plan::Plan,
     target::Target,
@@ -90,7 +90,7 @@ pub fn connections_break_in_mid_frame() {
 pub fn writes_that_time_out_commit_late() {
     let knobs = Knobs { keys: 5, request_deadline: millis(500), ..crowd(patient(splitting(19))) };
     let links = matrixkv_sim::knobs::Links { late: 0.3, late_by: secs(2), ..knobs.links };
-    let late = |_| BadLinks { kind: Worse::Delay, links, lasts: secs(3) };
+    let late = |_| BadLinks { kind: Degradation::Delay, links, lasts: secs(3) };
     let report = must_hold(knobs, repeated(secs(6), secs(5), 4, late));
     at_least(&report, "operations unknown", 50);
 }

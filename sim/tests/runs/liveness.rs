@@ -84,8 +84,8 @@ fn quiet_leaders_of_a_slow_node_give_up_together() {
         let report = must_hold_recorded(knobs, plan);
         let recording = &report.recorded.as_ref().expect("it was recorded").recording;
         let is_shards =
-            |fact: &TraceEvent| matches!(fact, TraceEvent::SteppedDown { shard, .. } if *shard != ShardId::METADATA);
-        let gave_up = recording.facts.iter().filter(|(_, node, fact)| *node == 2 && is_shards(fact));
+            |event: &TraceEvent| matches!(event, TraceEvent::SteppedDown { shard, .. } if *shard != ShardId::METADATA);
+        let gave_up = recording.trace_events.iter().filter(|(_, node, event)| *node == 2 && is_shards(event));
         let gave_up: Vec<u64> = gave_up.map(|(at, ..)| *at).collect();
         // A later step-down has a different cause.
         let Some(began) = gave_up.first().filter(|at| **at < 35_000_000_000) else { continue };

@@ -4,8 +4,8 @@
 use crate::support::*;
 use matrixkv_sim::{
     fault::{
-        Access, BadLinks, BitFlip, ClockDrift, ClockFreeze, ClockJump, DiskError, DiskFull, EmptyFolder, FullStart,
-        Kill, KillLoop, OldFolder, Overload, Part, PowerLoss, Worse,
+        Access, BadLinks, BitFlip, ClockDrift, ClockFreeze, ClockJump, Degradation, DiskError, DiskFull, EmptyFolder,
+        FullStart, Kill, KillLoop, OldFolder, Overload, Part, PowerLoss,
     },
     history::{Function, Outcome, operations},
     knobs::{KeyShape, Knobs, Links},
@@ -27,7 +27,7 @@ pub fn crashes_between_data_and_applied_index() {
     // A node that missed messages receives entries that are already committed, and applies them in a later batch. The
     // slow disk makes it likely that the node is killed in the middle of a batch.
     let knobs = Knobs { batch_bytes_max: 64, disk_latency: (millis(5), millis(15)), ..patient(moving(3)) };
-    let lossy = BadLinks { kind: Worse::Loss, links: Links { loss: 0.1, ..knobs.links }, lasts: secs(23) };
+    let lossy = BadLinks { kind: Degradation::Loss, links: Links { loss: 0.1, ..knobs.links }, lasts: secs(23) };
     must_survive(knobs, repeated(secs(6), millis(2600), 9, kills).with(secs(6), lossy), "kill-loop", 9);
 }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::types::{ShardId, TraceEvent};
 use matrixkv_sim::{
     check::Moment,
-    fault::{Harm, LoseMajority, Loss, MergeAndSplit},
+    fault::{LoseMajority, Loss, MergeAndSplit, NodeFault},
     knobs::{Clients, KeyShape, Knobs, Links},
     plan::Plan,
     script::{Act, Step},
@@ -44,7 +44,7 @@ pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
     let knobs = Knobs { workloads: [Clients::Tide].into(), ..merging(500) }.with(Watches { watches: 1 });
     let knobs = knobs.with(Keys { deletes_ranges: true, ..Keys::default() });
     let moments = [Moment::Frozen, Moment::Absorbing, Moment::Merged];
-    let harms = [Harm::Kill, Harm::Pause, Harm::PowerLoss, Harm::Isolate];
+    let harms = [NodeFault::Kill, NodeFault::Pause, NodeFault::PowerLoss, NodeFault::Isolate];
     let harm = |n: u32| at_moment(moments[n as usize % 3], secs(0), harms[n as usize % 4], millis(700));
     let report = must_hold(knobs, repeated(secs(4), millis(3100), 8, harm));
     at_least(&report, "shards merged", 3);
@@ -100,10 +100,10 @@ pub fn a_busy_shard_is_split_and_merged_when_its_load_is_over() {
     let plan = Plan { heal_at: secs(4), ..Plan::empty(secs(26)) }.with_scripts(4, script);
     let report = must_hold_recorded(knobs, plan);
     let over = report.asked.iter().map(|asked| asked.ended).max().unwrap();
-    let facts = &report.recorded.as_ref().expect("the run was recorded").recording.facts;
+    let trace_events = &report.recorded.as_ref().expect("the run was recorded").recording.trace_events;
     let mut leaders = BTreeMap::new();
-    for (at, node, fact) in facts.iter().take_while(|(at, ..)| Duration::from_nanos(*at) < over - secs(1)) {
-        match fact {
+    for (at, node, event) in trace_events.iter().take_while(|(at, ..)| Duration::from_nanos(*at) < over - secs(1)) {
+        match event {
             TraceEvent::BecameLeader { shard, .. } if *shard != ShardId::METADATA => _ = leaders.insert(*shard, *node),
             TraceEvent::ShardFrozen { shard, .. } => {
                 panic!("{shard:?} is merged under its load, after {at} ns\n{report}")

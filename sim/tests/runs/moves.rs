@@ -6,7 +6,9 @@ use std::time::Duration;
 use crate::support::*;
 use matrixkv_sim::{
     check::Moment,
-    fault::{BadLinks, Drain, Fault, Harm, Isolate, Kill, Move, MoveKind, PowerLoss, PowerLossAll, SplitAt, Worse},
+    fault::{
+        BadLinks, Degradation, Drain, Fault, Isolate, Kill, Move, MoveKind, NodeFault, PowerLoss, PowerLossAll, SplitAt,
+    },
     knobs::{Knobs, LONG_DOWN_TIME, Links},
     plan::{Plan, Profile},
     run::Options,
@@ -28,7 +30,7 @@ fn learners_come_to_node_4(at: u64) -> Plan {
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn a_learner_dies_before_it_has_caught_up() {
-    let dies = at_moment(Moment::Receiving, secs(0), Harm::Kill, secs(14));
+    let dies = at_moment(Moment::Receiving, secs(0), NodeFault::Kill, secs(14));
     for seed in [40, 140] {
         let plan = learners_come_to_node_4(13)
             .with(secs(13), dies.clone())
@@ -71,7 +73,7 @@ fn removed_replicas_are_gone_whatever_they_heard() {
         let knobs = moving(seed);
         // Delay messages, so that a removal notice reaches the store when it already has a new replica of the shard.
         let links = Links { late: 0.2, late_by: secs(2), ..knobs.links };
-        let plan = plan.clone().with(secs(6), BadLinks { kind: Worse::Reorder, links, lasts: secs(20) });
+        let plan = plan.clone().with(secs(6), BadLinks { kind: Degradation::Reorder, links, lasts: secs(20) });
         let report = must_hold(knobs, plan);
         at_least(&report, "replicas destroyed", 4);
         at_least(&report, "replicas where one was destroyed", 2);

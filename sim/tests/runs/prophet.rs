@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::support::*;
 use matrixkv_sim::{
-    fault::{BadLinks, Drain, Fault, Isolate, Kill, MoveKind, NewPorts, PowerLossAll, Split, Worse},
+    fault::{BadLinks, Degradation, Drain, Fault, Isolate, Kill, MoveKind, NewPorts, PowerLossAll, Split},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
@@ -24,7 +24,7 @@ fn the_orders_of_an_old_prophet_come_late() {
     for seed in [46, 146, 246, 346] {
         let knobs = patient(moving(seed));
         let links = Links { late: 0.1, late_by: millis(1500), ..knobs.links };
-        let late = BadLinks { kind: Worse::Reorder, links, lasts: secs(24) };
+        let late = BadLinks { kind: Degradation::Reorder, links, lasts: secs(24) };
         let plan = repeated(secs(6), millis(250), 80, |n| nth_move(n, &[MoveKind::Add, MoveKind::Remove], 5, 3));
         let lasts = knobs.election_timeout() * 3;
         let plan = plan.every(secs(7), secs(4), 5, |_| Isolate { node: Target::ProphetLeader, lasts });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use matrixkv_sim::{
     check::Moment,
-    fault::{ArmedCrash, BadLinks, Harm, Isolate, Kill, Worse},
+    fault::{ArmedCrash, BadLinks, Degradation, Isolate, Kill, NodeFault},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
@@ -32,7 +32,7 @@ pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
             let away = secs(4) + secs(3) * n;
             let in_operation = |operation| ArmedCrash { node, operation, down };
             let delay = Duration::from_micros(300) * (n * n);
-            let while_it_is_installed = at_moment(Moment::Installing, delay, Harm::PowerLoss, down);
+            let while_it_is_installed = at_moment(Moment::Installing, delay, NodeFault::PowerLoss, down);
             plan.with(away, Kill { node, down: millis(1200) })
                 .with(away + millis(1220), in_operation(u64::from(3 + 2 * n)))
                 .with(away + millis(1500), in_operation(u64::from(4 + 3 * n)))
@@ -89,7 +89,7 @@ pub fn a_follower_that_a_log_of_long_entries_has_left_behind() {
 /// kill.
 fn overtaking() -> Plan {
     let links = Links { latency: (millis(1), millis(20)), loss: 0.05, duplicate: 0.3, late: 0.3, late_by: millis(700) };
-    let storm = BadLinks { kind: Worse::Reorder, links, lasts: secs(29) };
+    let storm = BadLinks { kind: Degradation::Reorder, links, lasts: secs(29) };
     (0..12).fold(Plan::empty(LENGTH).with(secs(4), storm), |plan, n| {
         let at = secs(4) + millis(2400) * n;
         let node = Target::Node(n as usize % 3);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::support::*;
 use matrixkv_sim::{
     check::Moment,
-    fault::{BadLinks, CutPair, Fault, Harm, Isolate, Kill, MoveKind, SplitAt, Worse},
+    fault::{BadLinks, CutPair, Degradation, Fault, Isolate, Kill, MoveKind, NodeFault, SplitAt},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
@@ -19,7 +19,7 @@ pub fn a_follower_that_the_log_has_left_behind() {
     let knobs = Knobs { compact_threshold: 4, ..patient(moving(34)) };
     let links = Links { loss: 0.2, ..knobs.links };
     let plan = repeated(secs(8), secs(3), 7, |n| Kill { node: Target::Node(n as usize % 4), down: secs(2) });
-    let lossy = BadLinks { kind: Worse::Loss, links, lasts: secs(25) };
+    let lossy = BadLinks { kind: Degradation::Loss, links, lasts: secs(25) };
     let report = must_hold(knobs, plan.with(secs(5), lossy));
     at_least(&report, "snapshots installed", 20);
 }
@@ -30,8 +30,9 @@ pub fn a_follower_that_the_log_has_left_behind() {
 #[ignore = "long: run by `just soak`"]
 pub fn leaders_die_while_their_shards_split() {
     let moments = [Moment::Proposed, Moment::Applied];
-    let kill =
-        |n: u32| at_moment(moments[n as usize % 2], Duration::from_micros(400 << (n % 8)), Harm::Kill, millis(500));
+    let kill = |n: u32| {
+        at_moment(moments[n as usize % 2], Duration::from_micros(400 << (n % 8)), NodeFault::Kill, millis(500))
+    };
     for seed in [35, 135] {
         // Use enough keys that shards keep splitting until the end of the run.
         let knobs = Knobs { keys: 80, ..splitting(seed) };
@@ -51,7 +52,7 @@ fn shards_split_while_a_follower_is_away() {
     for seed in [36, 136] {
         let knobs = Knobs { compact_threshold: 4, ..patient(splitting(seed)) };
         let links = Links { late: 0.3, late_by: millis(200), ..knobs.links };
-        let late = BadLinks { kind: Worse::Reorder, links, lasts: secs(25) };
+        let late = BadLinks { kind: Degradation::Reorder, links, lasts: secs(25) };
         let plan = repeated(secs(3), millis(1500), 14, |n| match n % 3 {
             0 => Fault::from(Kill { node: Target::Node(n as usize % 5), down: millis(1800) }),
             _ => Isolate { node: Target::Node(n as usize % 5), lasts: millis(1300) }.into(),
@@ -87,7 +88,7 @@ pub fn stale_routes_everywhere() {
 pub fn splits_in_quick_succession_while_replicas_move() {
     let knobs = splitting(38);
     let links = Links { late: 0.2, late_by: millis(1500), duplicate: 0.3, ..knobs.links };
-    let late = BadLinks { kind: Worse::Reorder, links, lasts: secs(24) };
+    let late = BadLinks { kind: Degradation::Reorder, links, lasts: secs(24) };
     let plan = repeated(secs(4), millis(150), 80, |n| nth_move(n, &[MoveKind::Add, MoveKind::Remove], 7, 3));
     let plan = plan.every(millis(4500), millis(700), 10, |n| SplitAt { key: 2 * n as usize });
     let report = must_hold(knobs, plan.with(secs(5), late));
@@ -107,7 +108,7 @@ pub fn a_read_waits_while_its_shard_is_split() {
         let election = knobs.election_timeout();
         let stall = |n: u32| {
             let lasts = election * (11 + n % 8) / 10;
-            at_moment(Moment::Proposed, Duration::from_micros(100) * (n % 4), Harm::DiskStall, lasts)
+            at_moment(Moment::Proposed, Duration::from_micros(100) * (n % 4), NodeFault::DiskStall, lasts)
         };
         let report = must_hold(knobs, repeated(secs(2), millis(600), 24, stall));
         assert!(report.counters.faults("at-moment") >= 4, "{report}");
@@ -118,7 +119,7 @@ pub fn a_read_waits_while_its_shard_is_split() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_node_is_killed_at_a_probe_of_its_split() {
-    let kill_at = |probe: &str| at_probe(probe, Harm::Kill, secs(1));
+    let kill_at = |probe: &str| at_probe(probe, NodeFault::Kill, secs(1));
     let plan =
         Plan::empty(secs(16)).with(secs(0), kill_at("the proposer of a split leads the new shard without an election"));
     let report = must_hold(splitting(1), plan.with(secs(0), kill_at("a node sets its damaged files aside")));

@@ -5,7 +5,7 @@ use std::{cell::Cell, collections::BTreeSet, sync::Mutex, time::Duration};
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
     check::Moment,
-    fault::{AtMoment, AtProbe, EmptyFolder, Fault, Harm, Move, MoveKind},
+    fault::{AtMoment, AtProbe, EmptyFolder, Fault, Move, MoveKind, NodeFault},
     history::{Function, Operation, Outcome, operations},
     knobs::{KeyShape, Knobs, LONG_DOWN_TIME, Links, PROPHET_NODES, Transport},
     parallel::cores,
@@ -204,7 +204,7 @@ pub fn empty_folder(node: usize) -> EmptyFolder {
 }
 
 /// Returns a fault that applies `harm` to the next node that reaches `moment`, after `delay`.
-pub fn at_moment(moment: Moment, delay: Duration, harm: Harm, lasts: Duration) -> AtMoment {
+pub fn at_moment(moment: Moment, delay: Duration, harm: NodeFault, lasts: Duration) -> AtMoment {
     AtMoment { moment, delay, victim: None, harm, lasts }
 }
 
@@ -218,7 +218,7 @@ pub fn nth_move(n: u32, kinds: &[MoveKind], shard_stride: u64, node_stride: usiz
 }
 
 /// Returns a fault that applies `harm` to the next node that reaches `probe`.
-pub fn at_probe(probe: &str, harm: Harm, lasts: Duration) -> AtProbe {
+pub fn at_probe(probe: &str, harm: NodeFault, lasts: Duration) -> AtProbe {
     AtProbe { probe: probe.into(), hit: 1, patience: secs(0), delay: secs(0), further: 0, harm, lasts }
 }
 

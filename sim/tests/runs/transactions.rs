@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv::types::ClusterVersion;
 use matrixkv_sim::{
     check::Moment,
-    fault::{BadLink, Harm, Reset, WallClockStep},
+    fault::{BadLink, NodeFault, Reset, WallClockStep},
     knobs::{Clients, KeyShape, Knobs, Links, Mix},
     plan::Plan,
     target::Target,
@@ -152,7 +152,7 @@ pub fn connections_break_under_decisions() {
 #[ignore = "long: run by `.ci/run`"]
 fn leaders_stall_at_their_commits() {
     let plan = repeated(secs(4), millis(600), 11, |n| {
-        let harm = [Harm::Pause, Harm::DiskStall][n as usize % 2];
+        let harm = [NodeFault::Pause, NodeFault::DiskStall][n as usize % 2];
         at_moment(Moment::Settled, secs(0), harm, millis(450))
     });
     must_transact(Knobs { tick: millis(100), ..dense(4, (1, 3), millis(300)) }, plan, secs(11));

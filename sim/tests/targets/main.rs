@@ -23,7 +23,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout for a process to start or to exit.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 const POLL: Duration = Duration::from_millis(20);
 
@@ -182,7 +182,7 @@ fn a_program_that_refuses_each_cas_is_told_how_to_leave_it_out() {
 
 /// Waits until a starting node has written its process id to `path`, and returns it.
 fn pid(path: &Path) -> i32 {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     loop {
         match fs::read_to_string(path).unwrap_or_default().trim().parse() {
             Ok(pid) => return pid,
@@ -210,7 +210,7 @@ fn no_process_survives_a_run_that_is_killed() {
     run.wait().unwrap();
     // A process that was killed has no command line, even before it is reaped.
     let is_there = || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while is_there() {
         assert!(Instant::now() < until, "the node is still there");
         thread::sleep(POLL);

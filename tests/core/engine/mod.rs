@@ -17,7 +17,7 @@ use proptest::prelude::*;
 
 const FILE: &str = "/data/store.redb";
 
-const JOURNAL_BYTES: usize = 4096 + (1 << 20);
+const WAL_BYTES: usize = 4096 + (1 << 20);
 
 #[test]
 fn a_committed_batch_is_there_after_opening_again() {
@@ -115,7 +115,7 @@ fn a_journal_that_is_damaged_or_missing_is_refused() {
     // Of the head 16 bytes are in use; nine records of about 140 bytes lie behind it.
     println!("{refused} refused, {intact} intact");
     assert!(refused > 150 && intact > 400);
-    for zeros in [16, 8192, JOURNAL_BYTES] {
+    for zeros in [16, 8192, WAL_BYTES] {
         let disk = killed(&disk);
         disk.open(journal).unwrap().write_at(0, &vec![0; zeros]).unwrap();
         let error = Engine::open(&disk, path).err().expect("refused").to_string();
@@ -134,7 +134,7 @@ fn a_file_that_does_not_go_with_its_journal_is_refused() {
     commit(&engine, 0, 100, false);
     let old = killed(&disk);
     // A batch larger than a segment forces a checkpoint.
-    (1..4).for_each(|key| commit(&engine, key, JOURNAL_BYTES, false));
+    (1..4).for_each(|key| commit(&engine, key, WAL_BYTES, false));
     let disk = killed(&disk);
     let mut bytes = vec![0; old.open(path).unwrap().len().unwrap() as usize];
     old.open(path).unwrap().read_at(0, &mut bytes).unwrap();
@@ -157,7 +157,7 @@ fn another_format_is_refused() {
         let mut batch = Batch::new(engine.view());
         batch.put(Table::Meta, b"format".to_vec(), Bytes::copy_from_slice(&format.to_be_bytes()));
         // A batch larger than a segment goes to the file at once.
-        batch.put(Table::Data, vec![0], Bytes::from(vec![0; JOURNAL_BYTES]));
+        batch.put(Table::Data, vec![0], Bytes::from(vec![0; WAL_BYTES]));
         engine.commit(batch).unwrap();
         drop(engine);
         let error = Engine::open(&disk, path).err().unwrap();

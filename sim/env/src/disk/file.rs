@@ -60,7 +60,7 @@ impl File for SimFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let more = self.content().space_for(offset as usize, bytes.len());
-        self.disk.admitted()?.demand_space(more)?;
+        self.disk.admitted()?.require_space(more)?;
         let operation = Operation::Write { offset, bytes: bytes.len() as u64 };
         self.operate(operation, |content| content.write(offset as usize, bytes))
     }

@@ -284,7 +284,7 @@ impl Machine {
     }
 
     /// Fails if the disk has no room for `bytes` more bytes.
-    pub(super) fn demand_space(&self, bytes: u64) -> io::Result<()> {
+    pub(super) fn require_space(&self, bytes: u64) -> io::Result<()> {
         if bytes > 0 && self.capacity < CAPACITY && self.used() + bytes > self.capacity {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left on the disk"));
         }

@@ -86,7 +86,7 @@ impl Net {
         work(&mut lock(&self.0.fabric), now)
     }
 
-    /// Cuts the link from `from` to `to`. Bytes sent on it wait until it is mended. After [`Self::harm_envelopes`],
+    /// Cuts the link from `from` to `to`. Bytes sent on it wait until it is mended. After [`Self::degrade_envelopes`],
     /// messages between nodes are lost instead.
     pub fn cut(&self, from: usize, to: usize) {
         assert_ne!(from, to, "a node cannot be cut off from itself");
@@ -99,7 +99,7 @@ impl Net {
     }
 
     /// Makes faults on links between nodes drop, delay and duplicate individual envelopes, instead of stalling streams.
-    pub fn harm_envelopes(&self) {
+    pub fn degrade_envelopes(&self) {
         self.with(|fabric, _| fabric.links.harms_envelopes = true);
     }
 

@@ -52,7 +52,7 @@ impl NameServers {
 impl Net {
     /// Starts a DNS fault, which lasts until [`Self::mend_names`] is called with the same `number`. Open connections
     /// are not affected.
-    pub fn harm_names(&self, number: usize, kind: NameTrouble, nodes: Vec<usize>) {
+    pub fn degrade_names(&self, number: usize, kind: NameTrouble, nodes: Vec<usize>) {
         self.with(|fabric, _| fabric.names.0.insert(number, Trouble { kind, nodes }));
     }
 

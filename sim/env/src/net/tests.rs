@@ -142,7 +142,7 @@ fn story<F: Future<Output = ()>>(nodes: usize, report: impl Fn(World) -> F + Sen
         run_seed(SEED, move || async move {
             let world = World::new(nodes);
             if harms_envelopes {
-                world.net.harm_envelopes();
+                world.net.degrade_envelopes();
             }
             report(world).await
         });
@@ -181,11 +181,11 @@ fn a_failure_is_listed_with_its_cause_until_the_link_works() {
             assert_eq!(a.network.link_failures(), [], "nothing was sent since");
         };
         fails_with("connection refused").await;
-        world.net.harm_names(0, NameTrouble::Fail, vec![0]);
+        world.net.degrade_names(0, NameTrouble::Fail, vec![0]);
         fails_with("the name does not resolve: no name server answers (its container may be stopped)").await;
-        world.net.harm_names(0, NameTrouble::Slow, vec![0]);
+        world.net.degrade_names(0, NameTrouble::Slow, vec![0]);
         fails_with(failures::DNS_TIMED_OUT).await;
-        world.net.harm_names(0, NameTrouble::Lag, vec![1]);
+        world.net.degrade_names(0, NameTrouble::Lag, vec![1]);
         fails_with("timed out").await;
 
         a.ask(1, 2);
@@ -203,7 +203,7 @@ fn a_failure_is_listed_with_its_cause_until_the_link_works() {
 fn a_connection_to_the_wrong_node_is_closed_and_its_name_resolved_again() {
     story(3, |world| async move {
         let (mut a, mut b, mut c) = (world.start(0, 1).await, world.start(1, 1).await, world.start(2, 1).await);
-        world.net.harm_names(0, NameTrouble::Swap, vec![1, 2]);
+        world.net.degrade_names(0, NameTrouble::Swap, vec![1, 2]);
         a.ask(1, 1);
         c.expect(&["asked 1"]).await;
         a.expect(&["up incarnation-1", "answer 1"]).await;
@@ -314,7 +314,7 @@ fn a_peer_that_outlives_its_connection_is_not_gone() {
 fn a_bad_link_loses_duplicates_and_delays_envelopes() {
     run_seed(SEED, || async {
         let world = World::new(2);
-        world.net.harm_envelopes();
+        world.net.degrade_envelopes();
         let (a, _b) = world.start_connected().await;
         world.net.set_default_policy(Policy { loss: 0.3, duplicate: 0.5, late: 0.5, ..Policy::GOOD });
         for call in 2..62 {

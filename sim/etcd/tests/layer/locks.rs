@@ -63,10 +63,10 @@ fn a_waiter_that_leaves_during_an_outage_leaves_no_key_also_after_a_second_call(
 
 #[test]
 fn a_holder_that_repeats_its_call_and_gives_up_keeps_its_lock() {
-    for patience in (5..80).step_by(10) {
+    for time_limit in (5..80).step_by(10) {
         run(async |cluster| {
             hold(cluster, 1).await;
-            let _ = timeout(millis(patience), lock(&cluster.client(1), HOLDER)).await;
+            let _ = timeout(millis(time_limit), lock(&cluster.client(1), HOLDER)).await;
             sleep(secs(5)).await;
             assert_eq!(candidates(cluster).await, [HOLDER]);
         });

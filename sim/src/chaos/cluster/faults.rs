@@ -44,7 +44,7 @@ impl Breakable for ProcessCluster {
         self.client_links().as_mut().map(change).is_some()
     }
 
-    fn ask_to_stop(&self, node: usize) -> bool {
+    fn request_stop(&self, node: usize) -> bool {
         let mut nodes = lock(&self.0.nodes);
         let process = &mut nodes[node];
         if process.state != NodeState::Up || process.is_stopping {

@@ -152,7 +152,7 @@ impl ProcessCluster {
 
     /// Signals all running nodes to stop, and waits until they exit.
     pub async fn stop_all(&self) {
-        let asked: Vec<_> = (0..self.0.knobs.nodes).filter(|node| self.ask_to_stop(*node)).collect();
+        let asked: Vec<_> = (0..self.0.knobs.nodes).filter(|node| self.request_stop(*node)).collect();
         for node in asked {
             self.wait_until_gone(node).await;
         }
@@ -304,7 +304,7 @@ impl Cluster for ProcessCluster {
         call.exchange(&self.0.env, &address, timeout).await
     }
 
-    fn lost_a_folder(&self) -> bool {
+    fn lost_a_data_dir(&self) -> bool {
         false
     }
 }

@@ -14,7 +14,7 @@ use crate::{check::model::FastClocks, history::Outcome};
 const ROUNDING: Duration = Duration::from_millis(2);
 
 /// Returns the first transaction in `all` that read an impossible value.
-pub(super) fn judge<'a>(all: &'a [Transaction], clocks: &FastClocks) -> Option<Wrong<'a>> {
+pub(super) fn check<'a>(all: &'a [Transaction], clocks: &FastClocks) -> Option<Wrong<'a>> {
     let mut done = all.iter().filter(|transaction| transaction.outcome == Outcome::Done);
     done.find_map(|reader| {
         let others = || all.iter().filter(|other| !std::ptr::eq(*other, reader));

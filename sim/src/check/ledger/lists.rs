@@ -7,7 +7,7 @@ use crate::{
 };
 
 /// Returns the most severe anomaly in `all`, which must be sorted by send time.
-pub(super) fn judge(all: &[Transaction]) -> Option<Wrong<'_>> {
+pub(super) fn check(all: &[Transaction]) -> Option<Wrong<'_>> {
     // At equal timestamps, requests sort before responses, so that such transactions count as concurrent.
     let asked = (0..).zip(all).map(|(place, one)| (one.asked, false, place));
     let answered = (0..).zip(all).filter_map(|(place, one)| Some((one.answered?, true, place)));

@@ -167,10 +167,10 @@ impl Ledger {
 
     /// Returns the first violation and the time at which a client observed it. `clocks` bounds how early a twin's TTL
     /// may have expired.
-    pub fn judge(&self, clocks: &FastClocks) -> Option<(Duration, Finding)> {
+    pub fn check(&self, clocks: &FastClocks) -> Option<(Duration, Finding)> {
         let mut all = self.lock().clone();
         all.sort_by_key(|transaction| transaction.asked);
-        let (why, shown) = [lists::judge(&all), bank::judge(&all, clocks)]
+        let (why, shown) = [lists::check(&all), bank::check(&all, clocks)]
             .into_iter()
             .flatten()
             .min_by_key(|(_, shown)| seen_at(shown))?;

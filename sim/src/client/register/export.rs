@@ -42,7 +42,7 @@ pub async fn export_some(client: &mut Client<impl Cluster>, node: usize, first: 
     client.count(&outcome);
     if !matches!(&outcome, Err(Error::Refused(why)) if why.contains(TOO_MANY)) {
         let observer = &client.cluster.record().observer;
-        client.demand_served(node, sent, &outcome, || format!("an export from {}", observer.reporter().key(&from)));
+        client.require_served(node, sent, &outcome, || format!("an export from {}", observer.reporter().key(&from)));
     }
     outcome
 }

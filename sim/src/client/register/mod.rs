@@ -196,7 +196,7 @@ impl<G: Cluster> Client<G> {
         let value = outcome.as_ref().ok().and_then(|found| found.value.clone());
         self.record_event(self.process, event_type(&outcome), node, get, Value::Text(value));
         let observer = &self.cluster.record().observer;
-        self.demand_served(node, sent, &outcome, || format!("a read of {}", observer.reporter().key(&get.key)));
+        self.require_served(node, sent, &outcome, || format!("a read of {}", observer.reporter().key(&get.key)));
         let found = outcome?;
         found.tag.iter().for_each(|tag| observer.reporter().tag(self.process, sent, format!("ETag: {tag}")));
         let condition = found.tag.as_ref().map_or("If-None-Match: *".into(), |tag| format!("If-Match: {tag}"));
@@ -216,7 +216,7 @@ impl<G: Cluster> Client<G> {
     ) {
         self.count(outcome);
         self.cluster.record().count_call(function, !has_failed(outcome));
-        self.demand_served(node, sent, outcome, what);
+        self.require_served(node, sent, outcome, what);
     }
 
     /// Returns a process number that no client has used. Each client counts up from its own number, in steps of the

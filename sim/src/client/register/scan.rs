@@ -53,7 +53,7 @@ pub async fn read(client: &mut Client<impl Cluster>, prefix: &str, node: usize) 
     record_gets(client, node, &unknown, None);
     record_gets(client, node, &unknown, Some(pages));
     check_ttls(client, pages, sent);
-    client.demand_valid(node, &outcome, || "a scan".into());
+    client.require_valid(node, &outcome, || "a scan".into());
     outcome.map(drop)
 }
 

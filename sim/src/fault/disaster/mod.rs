@@ -415,8 +415,8 @@ impl Disaster {
         nodes.extend(lost);
         for node in lost {
             assert!(world.end(*node, KillKind::Power), "node{node} was up");
-            copies.give_folder(*node, &world.disk(*node).image(), true);
-            world.replace_folder(*node);
+            copies.give_data_dir(*node, &world.disk(*node).image(), true);
+            world.replace_data_dir(*node);
             world.keep_away(*node);
         }
         let mut shards = world.model().shards.descriptors();
@@ -434,7 +434,9 @@ impl Disaster {
         let may_start_at_once = preview.response.prophet_keeps_majority;
         let (dead, left): (Vec<_>, Vec<_>) = world.members().into_iter().partition(|node| lost.contains(node));
         if may_start_at_once != (left.len() > dead.len()) {
-            world.misleads(format!("the preview is wrong about Prophet, of whose members {left:?} are left"));
+            world.report_wrong_admin_response(format!(
+                "the preview is wrong about Prophet, of whose members {left:?} are left"
+            ));
         }
         if may_start_at_once {
             administrator.start_lost(procedure);

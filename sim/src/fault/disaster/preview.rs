@@ -47,7 +47,9 @@ impl Preview {
                 _ if !is_recovered && observer.model().shards.is_absorbed(shard.id) => "it was merged",
                 _ => {
                     let (view, shard) = (json!(view), show::shard(shard));
-                    world.misleads(format!("the preview of the recovery says {view}, and {name} came true: {shard}"));
+                    world.report_wrong_admin_response(format!(
+                        "the preview of the recovery says {view}, and {name} came true: {shard}"
+                    ));
                     continue;
                 }
             };
@@ -69,7 +71,7 @@ impl Preview {
         let source = source_of(world, shard).filter(|_| result == Fate::OneReplica);
         let model = world.model();
         let mut since = model.copies.sources.iter().filter(|(at, ..)| *at >= self.asked_at);
-        since.any(|(at, node, fact)| match (fact, source) {
+        since.any(|(at, node, event)| match (event, source) {
             (_, Some((used_at, used))) if *node != used || *at > used_at => false,
             (TraceEvent::Split { right, .. }, Some(_)) => right.range.covers(&shard.range),
             (TraceEvent::OrphanedRangeKept { range }, Some(_)) => range.overlaps(&shard.range),
@@ -111,6 +113,6 @@ fn fate_by_members(shard: &Shard, lost: &[u64]) -> Fate {
 /// Returns the time and node of the last forced recovery from a replica that had rows of the shard.
 fn source_of(world: &World, shard: &Shard) -> Option<(Duration, usize)> {
     let has_rows =
-        |fact: &TraceEvent| matches!(fact, TraceEvent::RecoveryForced { range, .. } if range.overlaps(&shard.range));
-    world.model().copies.sources.iter().rfind(|(.., fact)| has_rows(fact)).map(|(at, node, _)| (*at, *node))
+        |event: &TraceEvent| matches!(event, TraceEvent::RecoveryForced { range, .. } if range.overlaps(&shard.range));
+    world.model().copies.sources.iter().rfind(|(.., event)| has_rows(event)).map(|(at, node, _)| (*at, *node))
 }

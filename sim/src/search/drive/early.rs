@@ -20,16 +20,16 @@ const FIRST_CHECK: Duration = Duration::from_secs(6);
 pub async fn until_violated(world: &World, plan: &Plan, course: impl Future<Output = ()>) {
     let record = world.record();
     let (ledger, clocks, mut next) = (record.ledger.clone(), fast_clocks(plan), FIRST_CHECK);
-    record.judge_as_it_grows(Box::new(move |history| {
+    record.check_as_it_grows(Box::new(move |history| {
         let now = Duration::from_nanos(history.last()?.time);
         if now < next {
             return None;
         }
         next = now * 3 / 2;
-        if let linear::Judgement::Violated(finding) = linear::check(history) {
+        if let linear::CheckResult::Violated(finding) = linear::check(history) {
             return Some((Invariant::Linearizable, finding));
         }
-        ledger.judge(&clocks).map(|(_, finding)| (Invariant::Transactions, finding))
+        ledger.check(&clocks).map(|(_, finding)| (Invariant::Transactions, finding))
     }));
     let violated = record.observer.reporter().first_violation();
     if let Either::Right(_) = select(pin!(course), violated).await {

@@ -13,7 +13,7 @@ use crate::{
     knobs::seeded_rng,
     nemesis::{Nemesis, Tasks},
     plan::Plan,
-    run::{Options, Report, Until, compare_with_model, judge, run_course, start_nodes},
+    run::{Options, Report, Until, check, compare_with_model, run_simulation, start_nodes},
     workload::{self, Phase, Running, second},
     world::{State, World},
 };
@@ -24,7 +24,7 @@ const QUIET: f64 = 0.3;
 /// Runs a simulation with the simulator's own clients, on its own thread.
 pub fn run(options: Options) -> Report {
     let (plan, until) = (options.plan.clone(), options.until);
-    let report = run_course(options, async move |world| {
+    let report = run_simulation(options, async move |world| {
         match until {
             Until::End => drive(&world, &plan).await,
             Until::FirstViolation => early::until_violated(&world, &plan, drive(&world, &plan)).await,
@@ -50,7 +50,7 @@ async fn follow(world: &World, plan: &Plan) {
     second::DRIVER.get_or_init(|| second::Driver {
         follow: |world, plan| Box::pin(follow(world, plan)),
         inject: |world, plan| Box::pin(inject(world, plan)),
-        judge_clients,
+        check_clients,
     });
     let mut workloads = workload::start(world, plan);
     let is_whole = under_faults::<Tasks, _>(world, plan, recover(world, plan)).await.expect("clients do not die");
@@ -66,7 +66,7 @@ async fn follow(world: &World, plan: &Plan) {
 /// Waits until the healed cluster is fully replicated, and returns whether it was in time. In a trial, every request
 /// must succeed from then on.
 async fn recover(world: &World, plan: &Plan) -> bool {
-    if !settle::demand_whole(world).await {
+    if !settle::require_recovery(world).await {
         return false;
     }
     if plan.is_trial(world.knobs()) {
@@ -88,10 +88,10 @@ async fn inject(world: &World, plan: &Plan) {
     nemesis.heal(world).await;
 }
 
-fn judge_clients(world: &World) {
+fn check_clients(world: &World) {
     let (record, end) = (world.record(), world.now());
     let history = record.take_history();
-    judge(world.knobs(), &Plan::empty(Default::default()), record, &history, end);
+    check(world.knobs(), &Plan::empty(Default::default()), record, &history, end);
     compare_with_model(record, &history);
     *record.observer.requests() = Default::default();
 }
@@ -101,13 +101,13 @@ async fn settle(world: &World, plan: &Plan, workloads: &mut Running) -> bool {
     // Compare the replicas before reading anything. A read wakes its shard, which would hide a replica that missed its
     // wake-up.
     let is_settled = workloads.enter(world, Phase::Healed).await
-        && settle::demand_equal_replicas(world).await
+        && settle::require_equal_replicas(world).await
         && workloads.enter(world, Phase::Idle).await
-        && settle::demand_nothing_under_way(world).await
+        && settle::require_no_pending_work(world).await
         && read_all(world, 0, "all nodes are up").await
         && workloads.enter(world, Phase::Read).await;
     if is_settled && seeded_rng(world.knobs().seed, "quiet at the end").chance(QUIET) {
-        settle::demand_quiet(world).await;
+        settle::require_quiescence(world).await;
     }
     if is_settled && plan.is_trial(world.knobs()) {
         trial::shorten_down_time(world).await;
@@ -137,7 +137,7 @@ async fn end(world: &World, plan: &Plan, workloads: &mut Running) {
         read_all(world, 1, &format!("node{node} is gone")).await;
     }
     workloads.enter(world, Phase::Last).await;
-    settle::demand_idle_gauges(world).await;
+    settle::require_idle_gauges(world).await;
     diagnosis::note_if_unrecovered(world).await;
     settle::stop_nodes(world).await;
     settle::recount(world);

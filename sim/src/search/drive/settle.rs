@@ -9,7 +9,7 @@ use madsim::time::sleep;
 use crate::{
     check::{Invariant, gauges, sums},
     cluster::{probe::eventually, verification, wait_until},
-    course::demand_full_replication,
+    course::require_full_replication,
     show,
     world::{State, World},
 };
@@ -22,10 +22,10 @@ const STOPPING_MAX: Duration = Duration::from_secs(10);
 
 /// Waits until the healed cluster is free of corruption and fully replicated, and returns whether it was in time. Its
 /// links lose no messages from then on.
-pub(super) async fn demand_whole(world: &World) -> bool {
+pub(super) async fn require_recovery(world: &World) -> bool {
     let is_damaged =
-        world.model().intents.damage.has_rot || (0..world.knobs().nodes).any(|node| world.is_spoiled(node));
-    if is_damaged && !verification::demand_sound(world).await || !demand_full_replication(world).await {
+        world.model().intents.damage.has_rot || (0..world.knobs().nodes).any(|node| world.is_corrupted(node));
+    if is_damaged && !verification::require_no_corruption(world).await || !require_full_replication(world).await {
         return false;
     }
     // A transaction whose message is lost keeps its locks until its deadline, or until the connection breaks.
@@ -41,25 +41,25 @@ pub(super) async fn demand_whole(world: &World) -> bool {
 
 /// Checks that all replicas catch up once clients have stopped writing. A replica that never catches up serves no
 /// request, so it would otherwise go unnoticed until the others fail.
-pub(super) async fn demand_equal_replicas(world: &World) -> bool {
+pub(super) async fn require_equal_replicas(world: &World) -> bool {
     eventually(world, async || world.record().observer.laggard().map_or(Ok(()), Err)).await
 }
 
 /// Checks that no node has leaked a request, a reservation or a partial snapshot, and that no key stays locked.
-pub(super) async fn demand_nothing_under_way(world: &World) -> bool {
+pub(super) async fn require_no_pending_work(world: &World) -> bool {
     let observer = &world.record().observer;
-    observer.ask_for_leaks(&world.nodes_in(State::Up));
+    observer.request_leak_check(&world.nodes_in(State::Up));
     eventually(world, async || observer.leak().map_or(Ok(()), Err)).await
 }
 
 /// Checks that the nodes' gauges for memory, permits and waiters return to idle once the clients have left.
-pub(super) async fn demand_idle_gauges(world: &World) -> bool {
+pub(super) async fn require_idle_gauges(world: &World) -> bool {
     eventually(world, async || gauges::leak(&world.nodes_in(State::Up)).map_or(Ok(()), Err)).await
 }
 
 /// Checks that idle shards quiesce and stay quiesced. No replica may receive a message for two election timeouts,
 /// within which a follower that still ticks would campaign.
-pub(super) async fn demand_quiet(world: &World) {
+pub(super) async fn require_quiescence(world: &World) {
     let knobs = world.knobs();
     // Shards never quiesce if the lowered threshold makes them write their time often. Nor does the shard whose head a
     // sequencer reads every second.
@@ -79,9 +79,9 @@ pub(super) async fn demand_quiet(world: &World) {
 
 /// Asks every node to stop, and reports a violation for each that does not exit in time.
 pub(super) async fn stop_nodes(world: &World) {
-    let patience = world.now() + STOPPING_MAX;
-    world.nodes_in(State::Up).into_iter().for_each(|node| assert!(world.ask_to_stop(node)));
-    wait_until(world, patience, Duration::from_millis(50), || world.nodes_in(State::Stopping).is_empty()).await;
+    let timeout = world.now() + STOPPING_MAX;
+    world.nodes_in(State::Up).into_iter().for_each(|node| assert!(world.request_stop(node)));
+    wait_until(world, timeout, Duration::from_millis(50), || world.nodes_in(State::Stopping).is_empty()).await;
     for node in world.nodes_in(State::Stopping) {
         let message = format!("node{node} still runs {} after it was asked to stop", show::time(STOPPING_MAX));
         world.record().violation(Invariant::Stopped, world.now(), message);
@@ -114,7 +114,7 @@ mod tests {
         let (_, mut report) = run_in_world(knobs, async move |world| {
             start_nodes(world);
             sleep(Duration::from_secs(1)).await;
-            assert!(demand_whole(world).await);
+            assert!(require_recovery(world).await);
             work(world).await;
         });
         assert_eq!(report.violations.len(), 1, "{report}");
@@ -128,7 +128,7 @@ mod tests {
             let address = redis_address(&world.http_address(1));
             let _connection = env.connect(&address).await.unwrap();
             sleep(Duration::from_secs(1)).await;
-            assert!(!demand_idle_gauges(world).await);
+            assert!(!require_idle_gauges(world).await);
         });
         assert_eq!(violation.invariant, Invariant::Converged);
         assert!(

@@ -42,7 +42,7 @@ pub(super) enum FeatureKind {
     /// Two probes in the same command or in consecutive commands.
     Probes,
     /// Three consecutive trace events.
-    Facts,
+    TraceEvents,
     /// The kinds of a held message and of one that is about to arrive at the same store.
     Meeting,
 }
@@ -115,8 +115,8 @@ impl Schedule {
         for (to, late) in held {
             for (_, next) in moving.iter().filter(|(other, _)| *other == to) {
                 let kinds = [late, *next].map(|kind| kind.map_or(0, |kind| kind as u8));
-                let owes_answer = to.is_some_and(|to| self.cluster.owes_answer(to));
-                let feature = xxh3_64_with_seed(&kinds, owes_answer.into());
+                let owes_response = to.is_some_and(|to| self.cluster.owes_response(to));
+                let feature = xxh3_64_with_seed(&kinds, owes_response.into());
                 self.features.entry((FeatureKind::Meeting, feature)).or_insert(self.lines.len());
             }
         }
@@ -153,12 +153,9 @@ impl Schedule {
         if violation.is_none() {
             lines.truncate(length);
         }
-        features.extend(
-            verdict
-                .reached
-                .into_iter()
-                .map(|(facts, at)| ((FeatureKind::Facts, facts), ends.partition_point(|end| *end < at) + 1)),
-        );
+        features.extend(verdict.reached.into_iter().map(|(trace_events, at)| {
+            ((FeatureKind::TraceEvents, trace_events), ends.partition_point(|end| *end < at) + 1)
+        }));
         // Drop features that were reached during healing, because no schedule can continue from there.
         features.retain(|_, commands| *commands <= length);
         Outcome {

@@ -7,7 +7,7 @@ use matrixkv::types::Rng;
 use super::draft::Draft;
 use crate::{
     check::Moment,
-    fault::{AtMoment, AtProbe, DiskFull, Fault, FaultType, Harm, InnerCalls, Kind, draw_soon},
+    fault::{AtMoment, AtProbe, DiskFull, Fault, FaultType, InnerCalls, Kind, NodeFault, draw_soon},
     knobs::{Knobs, millis, pick, seeded_rng},
     plan::{Plan, Timed},
     target::Target,
@@ -89,7 +89,7 @@ impl Draft<'_> {
         if self.knobs.has_etcd() && pace != Pace::MILD {
             self.aim_at_sequencer(&mut plan);
         }
-        plan.keep_bearable(&self.knobs);
+        plan.keep_survivable(&self.knobs);
         self.add_inner_calls(plan, pace)
     }
 
@@ -104,11 +104,11 @@ impl Draft<'_> {
         let needed = LONG_FAULT_AT + fault.lasts().clamp(LONG_FAULT_TIME.0, LONG_FAULT_TIME.1);
         // A report repeats the run with `--seconds`, which takes no fraction.
         let mut plan = self.fill(self.empty_plan(Duration::from_secs(needed.as_secs())), Pace::RARE);
-        // `keep_bearable` would drop the long fault for this kind.
+        // `keep_survivable` would drop the long fault for this kind.
         plan.faults.retain(|timed| timed.fault.name() != "remove-replica");
         let at = LONG_FAULT_AT.min(plan.end_at / 2);
         let mut plan = plan.with(at, fault);
-        plan.keep_bearable(&self.knobs);
+        plan.keep_survivable(&self.knobs);
         let seed = self.knobs.seed;
         assert!(plan.faults.iter().any(|timed| timed.fault.name() == name), "seed {seed} has lost its {name}");
         self.add_inner_calls(plan, Pace::RARE)
@@ -145,7 +145,7 @@ impl Draft<'_> {
 
     /// Adds faults of the sequencer's node, and to some plans a time in which all disks are full.
     fn aim_at_sequencer(&mut self, plan: &mut Plan) {
-        use Harm::{Deaf, DiskStall, Isolate, Kill, LostAnswer, Pause, Stop};
+        use NodeFault::{Deaf, DiskStall, Isolate, Kill, LostAnswer, Pause, Stop};
         let (rng, until) = (&mut self.rng, plan.heal_at);
         let harms = [Kill, Pause, Isolate, Deaf, DiskStall, Stop, Stop, LostAnswer, LostAnswer];
         for _ in 0..self.profile.frequency("at-probe").map_or(0, |_| rng.between(1, 2)) {
@@ -206,6 +206,6 @@ fn vary(fault: &mut AtMoment, knobs: &Knobs, rng: &mut Rng) {
     let any = Target::Node(rng.below(knobs.nodes as u64) as usize);
     fault.victim = pick(rng, &[None, None, Some(Target::ProphetLeader), Some(any)]);
     if rng.chance(0.15) {
-        fault.harm = Harm::Deaf;
+        fault.harm = NodeFault::Deaf;
     }
 }

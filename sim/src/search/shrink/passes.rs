@@ -9,7 +9,7 @@ use crate::{
     minimise::{Case, minimise},
     plan::{Liveness, Plan},
     run::Report,
-    script::{Act, Asked, Script},
+    script::{Act, Script, SentRequest},
     target::Target,
 };
 
@@ -98,11 +98,11 @@ fn sites(shrinker: &mut Shrinker<'_>) {
 /// single requests.
 fn requests(shrinker: &mut Shrinker<'_>) {
     let asked = shrinker.best.asked.clone();
-    let script = |case: &mut Case, asked: &[Asked]| case.plan.scripts = Some(Script::of(asked));
+    let script = |case: &mut Case, asked: &[SentRequest]| case.plan.scripts = Some(Script::of(asked));
     if !shrinker.try_edit(|case| script(case, &asked)) {
         return;
     }
-    let mut clients: BTreeMap<usize, Vec<Asked>> = BTreeMap::new();
+    let mut clients: BTreeMap<usize, Vec<SentRequest>> = BTreeMap::new();
     asked.iter().for_each(|asked| clients.entry(asked.client).or_default().push(*asked));
     let clients: Vec<_> = clients.into_values().collect();
     let left = minimise(clients, |lists| shrinker.try_each(lists, |case, clients| script(case, &clients.concat())));

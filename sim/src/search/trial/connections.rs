@@ -48,7 +48,7 @@ const HEALED: &str = "faults of connections that healed in time";
 
 /// Injects one connection fault of `plan` again, if there is one, and checks the recovery. Returns false after a
 /// violation.
-pub(super) async fn demand_healing(world: &World, plan: &Plan, prober: &Prober) -> bool {
+pub(super) async fn require_healing(world: &World, plan: &Plan, prober: &Prober) -> bool {
     let Some((number, fault)) = choose(world, plan).filter(|_| is_whole(world)) else { return true };
     let name = fault.name();
     let Err(why) = inject_and_check(world, number, fault, prober).await else {
@@ -79,7 +79,7 @@ fn choose(world: &World, plan: &Plan) -> Option<(usize, Fault)> {
 
 /// Returns whether every node is running and could restart, and Prophet has enough members to tolerate a cut link.
 fn is_whole(world: &World) -> bool {
-    let is_sound = |node| world.state(node) == State::Up && !world.is_spoiled(node);
+    let is_sound = |node| world.state(node) == State::Up && !world.is_corrupted(node);
     (0..world.knobs().nodes).all(is_sound) && world.members().len() >= 3
 }
 
@@ -96,22 +96,22 @@ async fn inject_and_check(world: &World, number: usize, fault: Fault, prober: &P
     let mut injection = spawn(async move { fault.simulate(&site).await });
     if let Some(node) = misaddressed {
         sleep(RESTARTED_AFTER).await;
-        diagnosis::demand_address_named(world, node).await?;
+        diagnosis::require_address_named(world, node).await?;
     }
     if stays {
         // Give the fault time to begin, and the nodes that it restarts time to return.
         sleep(RETRY_DELAY).await;
-        demand_service(world, prober, began).await?;
+        require_service(world, prober, began).await?;
     } else {
         _ = (&mut injection).await.expect("faults do not panic");
-        demand_service(world, prober, world.now()).await?;
+        require_service(world, prober, world.now()).await?;
     }
     if is_cut {
         world.sleep_until(began + BROKEN_AFTER).await;
-        demand_service(world, prober, world.now()).await?;
+        require_service(world, prober, world.now()).await?;
     }
     if let Some((node, other)) = cut {
-        diagnosis::demand_cut_named(world, node, if node == other { (node + 1) % world.knobs().nodes } else { other })
+        diagnosis::require_cut_named(world, node, if node == other { (node + 1) % world.knobs().nodes } else { other })
             .await?;
     }
     injection.abort();
@@ -120,7 +120,7 @@ async fn inject_and_check(world: &World, number: usize, fault: Fault, prober: &P
 
 /// Checks that, within the bound after `from`, every key is read and written through every node, and every node is in
 /// contact with Prophet.
-async fn demand_service(world: &World, prober: &Prober, from: Duration) -> Result<(), String> {
+async fn require_service(world: &World, prober: &Prober, from: Duration) -> Result<(), String> {
     let (cluster, prober, until) = (world.clone(), prober.clone(), from + BOUND);
     let serving = world.watcher().spawn(async move {
         let through = async |node| {

@@ -30,7 +30,7 @@ pub(super) fn bound(knobs: &Knobs) -> Duration {
 /// Checks that the status, requested through the node `asked`, comes to name `faulty` and no other node, and reports no
 /// outage. `faulty` must be the only node with a fault, and the fault must last. Until then the status must not be
 /// healthy, unless the cluster can do without that node.
-pub(super) async fn demand_named(world: &World, asked: usize, faulty: usize) -> Result<(), String> {
+pub(super) async fn require_named(world: &World, asked: usize, faulty: usize) -> Result<(), String> {
     let (bound, name) = (bound(world.knobs()), Knobs::host(faulty));
     retry(world, world.now() + bound, RETRY_DELAY, || async {
         let called = health::ask(world, asked, None).await;
@@ -51,14 +51,14 @@ pub(super) async fn demand_named(world: &World, asked: usize, faulty: usize) -> 
 
 /// Checks that the status names `node`, which advertises an address at which nothing listens. This is required only
 /// while the node has a voter.
-pub(super) async fn demand_address_named(world: &World, node: usize) -> Result<(), String> {
-    let named = demand_named(world, (node + 1) % world.knobs().nodes, node).await;
+pub(super) async fn require_address_named(world: &World, node: usize) -> Result<(), String> {
+    let named = require_named(world, (node + 1) % world.knobs().nodes, node).await;
     if health::share_a_shard(world, &[node]) { named } else { Ok(()) }
 }
 
 /// Checks the status after the link between two nodes has been cut for a long time. If they share a shard, the status
 /// must name both, and must not say that the shard's third voter can stop.
-pub(super) async fn demand_cut_named(world: &World, one: usize, other: usize) -> Result<(), String> {
+pub(super) async fn require_cut_named(world: &World, one: usize, other: usize) -> Result<(), String> {
     let asked = (0..world.knobs().nodes).find(|node| ![one, other].contains(node)).expect("there are three members");
     let has_shared = health::share_a_shard(world, &[one, other]);
     let called = health::ask(world, asked, None).await;
@@ -76,7 +76,7 @@ pub(super) async fn demand_cut_named(world: &World, one: usize, other: usize) ->
 }
 
 /// Checks that a node that is cut off from all others, and so serves no shard, comes to report that it is not ready.
-pub(super) async fn demand_not_ready(world: &World, node: usize) -> Result<(), String> {
+pub(super) async fn require_not_ready(world: &World, node: usize) -> Result<(), String> {
     let bound = bound(world.knobs());
     let refuses = || async { (Call::get("/ready").to(world, node).await.status() == Some(503)).ok_or(()) };
     retry(world, world.now() + bound, RETRY_DELAY, refuses)
@@ -86,7 +86,7 @@ pub(super) async fn demand_not_ready(world: &World, node: usize) -> Result<(), S
 
 /// Checks that a node that has long been cut off lists no leader for any shard, because no shard can be served through
 /// it.
-pub(super) async fn demand_no_leader_shown(world: &World, node: usize) -> Result<(), String> {
+pub(super) async fn require_no_leader_shown(world: &World, node: usize) -> Result<(), String> {
     let called = Call::get("/shards").to(world, node).await;
     let is_unserved = |shard: &Value| {
         shard["unserved"].is_string() && elements(&shard["replicas"]).iter().all(|replica| replica["role"] != "L")
@@ -97,7 +97,7 @@ pub(super) async fn demand_no_leader_shown(world: &World, node: usize) -> Result
 
 /// Checks that a node that is cut off comes to refuse connections to its Redis port. Otherwise Sentinel clients would
 /// stay on it.
-pub(super) async fn demand_redis_closed(world: &World, node: usize) -> Result<(), String> {
+pub(super) async fn require_redis_closed(world: &World, node: usize) -> Result<(), String> {
     let knobs = world.knobs();
     let (env, address) = (world.watcher_env(), world.redis_address(node));
     // A node that has just lost its last replica notices the outage only after four unanswered heartbeats.
@@ -118,6 +118,6 @@ pub(crate) async fn shorten_down_time(world: &World) {
     Configure::set("max-container-down-time", "2s").send(world, world.knobs().seed).await;
     sleep(world.knobs().store_heartbeat + RETRY_DELAY).await;
     if held_down() > before {
-        world.misleads("a shorter down-time makes a healthy store Down".into());
+        world.report_wrong_admin_response("a shorter down-time makes a healthy store Down".into());
     }
 }

@@ -10,7 +10,7 @@ use matrixkv::types::ShardId;
 
 use super::{
     bounds,
-    connections::demand_healing,
+    connections::require_healing,
     diagnosis,
     prober::{Prober, Served},
 };
@@ -60,7 +60,7 @@ pub(crate) async fn lose_leaders(world: &World, plan: &Plan, prober: &Prober) ->
     let links = Links { loss: 0.0, late: 0.0, ..knobs.links }.policy();
     world.net().set_default_policy(links);
     let mut rng = seeded_rng(knobs.seed, "nodes of last faults");
-    if has_bounds && !demand_healing(world, plan, prober).await {
+    if has_bounds && !require_healing(world, plan, prober).await {
         return None;
     }
     for fault in knobs.last_faults.iter().copied() {
@@ -107,10 +107,10 @@ impl Trial {
         let (led, plan) = (self.begin(), self.plan());
         let nemesis = Tasks::start(world, plan.faults_of(false), world.now());
         if self.has_bounds {
-            self.demand_failover(led).await?;
+            self.require_failover(led).await?;
             // A node with nothing to write does not notice that its disk hangs.
             if self.fault != LastFault::HungDisk {
-                self.demand_diagnosis().await?;
+                self.require_diagnosis().await?;
             }
         } else {
             sleep(world.knobs().election_timeout() * 4).await;
@@ -160,14 +160,14 @@ impl Trial {
 
     /// Checks that the status of another node names the faulty one. An isolated node must also report that it is not
     /// ready, close its Redis port and list no leader.
-    async fn demand_diagnosis(&self) -> Result<(), String> {
+    async fn require_diagnosis(&self) -> Result<(), String> {
         let (world, node) = (&self.world, self.node);
         let asked = (node + 1 + world.knobs().seed as usize % (world.knobs().nodes - 1)) % world.knobs().nodes;
-        diagnosis::demand_named(world, asked, node).await?;
+        diagnosis::require_named(world, asked, node).await?;
         if self.fault == LastFault::Isolate {
-            diagnosis::demand_not_ready(world, node).await?;
-            diagnosis::demand_redis_closed(world, node).await?;
-            diagnosis::demand_no_leader_shown(world, node).await?;
+            diagnosis::require_not_ready(world, node).await?;
+            diagnosis::require_redis_closed(world, node).await?;
+            diagnosis::require_no_leader_shown(world, node).await?;
         }
         Ok(())
     }
@@ -179,9 +179,9 @@ impl Trial {
         let writes = self.prober.write_while(self.node, || {
             // The receiver lives as long as this future.
             let _ = asked.send(self.begin());
-            self.world.ask_to_stop(self.node);
+            self.world.request_stop(self.node);
         });
-        let failover = async { self.demand_failover(is_asked.await.map_err(|_| "it was not stopped")?).await };
+        let failover = async { self.require_failover(is_asked.await.map_err(|_| "it was not stopped")?).await };
         let others: Vec<_> = self.world.nodes_in(State::Up).into_iter().filter(|node| *node != self.node).collect();
         let until = self.world.now() + WRITES_BESIDE_STOP;
         let has_stopped = || self.world.state(self.node) == State::Down || self.world.now() > until;
@@ -200,7 +200,7 @@ impl Trial {
         led.map(|(shard, leader)| (shard, leader.term)).collect()
     }
 
-    async fn demand_failover(&self, led: BTreeMap<ShardId, u64>) -> Result<(), String> {
+    async fn require_failover(&self, led: BTreeMap<ShardId, u64>) -> Result<(), String> {
         let (world, knobs, began) = (&self.world, self.world.knobs(), self.world.now());
         let bound = bounds::service_bound(knobs, self.fault);
         let until = began + self.election_bound(ShardId::METADATA, bounds::TERMS_MAX) + knobs.request_deadline + bound;
@@ -221,7 +221,7 @@ impl Trial {
         let served = async { select(serving, pin!(self.note_elections(&led, &mut elections))).await.factor_first().0 };
         // A leader with a hung disk stays leader for as long as it has nothing to write, so do not require a successor.
         let leaderless = if is_hung { BTreeMap::new() } else { led.clone() };
-        let (elected, served) = join(self.demand_successors(leaderless), served).await;
+        let (elected, served) = join(self.require_successors(leaderless), served).await;
         let mut last = began;
         for (excused, Served { words, at, .. }) in elected.and(served)? {
             let elected = elections.iter().rfind(|elected| **elected <= at).expect("the first one is the fault");
@@ -255,7 +255,7 @@ impl Trial {
     }
 
     /// Waits until other nodes lead the groups in `led`. Returns an error if an election exceeds its bound.
-    async fn demand_successors(&self, mut led: BTreeMap<ShardId, u64>) -> Result<(), String> {
+    async fn require_successors(&self, mut led: BTreeMap<ShardId, u64>) -> Result<(), String> {
         let began = self.world.now();
         while !led.is_empty() {
             // Take the time before sleeping. A leader seen at the next poll may have been elected at any moment after

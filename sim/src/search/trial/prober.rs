@@ -30,7 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const FEW_REQUESTS: usize = 4;
 
 /// The time within which a Redis command gets a reply, whatever the request deadline is.
-const REDIS_ANSWER_MAX: Duration = Duration::from_millis(2500);
+const REDIS_REPLY_MAX: Duration = Duration::from_millis(2500);
 
 /// A key that was read and written.
 pub struct Served {
@@ -159,7 +159,7 @@ impl Prober {
     ) -> Result<Outcome<Option<String>>, String> {
         let (knobs, asked_at) = (self.world.knobs(), self.world.now());
         let answered = self.operate(client, node, f, key).await;
-        let deadline = if knobs.speaks_redis { REDIS_ANSWER_MAX } else { knobs.request_deadline };
+        let deadline = if knobs.speaks_redis { REDIS_REPLY_MAX } else { knobs.request_deadline };
         // A connection, a login and the request take a round trip each.
         let way = knobs.latency_max() * 6 + Duration::from_millis(10);
         match self.world.now() - asked_at {

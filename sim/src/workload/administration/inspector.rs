@@ -45,7 +45,7 @@ pub async fn inspect(world: World, until: Duration) {
                 0..5 => mistakes::make(&world, node, rng.nonzero_id()).await,
                 _ => views::look(&world, node, pick(&mut rng, &PATHS), is_calm).await,
             };
-            checked.unwrap_or_else(|why| world.misleads(why));
+            checked.unwrap_or_else(|why| world.report_wrong_admin_response(why));
         }
         world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
     }
@@ -63,7 +63,7 @@ pub async fn audit(world: &World, is_inspected: bool) {
         probe::eventually(world, async || views::look_at_member(world, member, true).await).await;
     }
     if (is_inspected || world.has_changed_settings()) && !world.has_stuck_merge() {
-        probe::eventually(world, async || demand_capacity(world, node).await).await;
+        probe::eventually(world, async || require_capacity(world, node).await).await;
     }
     // A replica on a lost store cannot carry out a command.
     if is_inspected && !world.is_incomplete() {
@@ -73,7 +73,7 @@ pub async fn audit(world: &World, is_inspected: bool) {
 }
 
 /// Checks that no shard is larger than `shard-capacity`. Only a shard with a single key is exempt, as it cannot split.
-async fn demand_capacity(world: &World, node: usize) -> Result<(), String> {
+async fn require_capacity(world: &World, node: usize) -> Result<(), String> {
     let shown = settings::shown(&probe::get(world, node, "/config").await?)?;
     let capacity = parse_size(&shown["shard-capacity"]).ok_or("shard-capacity is no size")?;
     // Only the first scan page of each shard is measured. A page holds about a megabyte, so it cannot exceed a
@@ -118,7 +118,10 @@ async fn refuse_to_lose_data(world: &World, node: usize) {
         let called = call.to(world, node).await;
         let has_moved = !world.model().shards.descriptors().contains(shard);
         if called.status() != Some(400) && !called.is_undecided() && !has_moved {
-            world.misleads(format!("{call} is answered with {called}, beside {}", show::shard(shard)));
+            world.report_wrong_admin_response(format!(
+                "{call} is answered with {called}, beside {}",
+                show::shard(shard)
+            ));
         }
     }
 }
@@ -164,7 +167,10 @@ async fn command(world: &World, node: usize, rng: &mut Rng) {
             return;
         }
         if world.now() > until {
-            return world.misleads(format!("{call} is answered with {called}, and leaves {}", show::shard(now)));
+            return world.report_wrong_admin_response(format!(
+                "{call} is answered with {called}, and leaves {}",
+                show::shard(now)
+            ));
         }
         world.sleep(POLL_INTERVAL).await;
     }

@@ -38,7 +38,7 @@ impl Workload for Administration {
         }
         inspector::audit(&world, self.is_inspected).await;
         if self.is_inspected {
-            verification::demand_sound(&world).await;
+            verification::require_no_corruption(&world).await;
         }
         probe::eventually(&world, async || probe::is_fully_replicated(&world).await).await;
     }

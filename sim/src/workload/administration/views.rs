@@ -19,7 +19,7 @@ use serde_json::Value;
 use crate::{
     check::settings::LIMITS,
     cluster::{
-        PATIENCE,
+        TIMEOUT,
         call::{Call, Called, elements},
         health,
     },
@@ -64,7 +64,7 @@ struct Look<'a> {
 
 type Checked = Result<(), String>;
 
-fn demand(holds: bool, what: &str) -> Checked {
+fn require(holds: bool, what: &str) -> Checked {
     if holds { Ok(()) } else { Err(what.to_owned()) }
 }
 
@@ -84,7 +84,7 @@ fn top(view: &Value) -> Checked {
         let all = view[list].as_array().ok_or(format!("it has no {list}"))?;
         let is_text = |busy: &Value| busy["name"].as_str().is_some_and(|name| !name.contains(char::is_control));
         let rates = all.iter().rev().map(|busy| busy["requests-per-second"].as_f64());
-        demand(all.len() <= 20 && all.iter().all(is_text) && rates.is_sorted(), "a list is long, unsorted or no text")
+        require(all.len() <= 20 && all.iter().all(is_text) && rates.is_sorted(), "a list is long, unsorted or no text")
     })
 }
 
@@ -101,7 +101,7 @@ pub async fn look(world: &World, node: usize, path: &str, is_calm: bool) -> Chec
 pub async fn look_at_member(world: &World, node: usize, is_calm: bool) -> Checked {
     for path in ["/members", "/health"] {
         let look = Look { world, node, began: world.now(), is_calm };
-        let called = Call::get(path).at(world, world.member_address(node), PATIENCE).await;
+        let called = Call::get(path).at(world, world.member_address(node), TIMEOUT).await;
         let explain = |why| format!("{why}: Prophet's client URL on node{node} answers {path} with {called}");
         look.check_member(path, &called).map_err(explain)?;
     }
@@ -125,51 +125,51 @@ impl Look<'_> {
     fn check(&self, path: &str, called: &Called) -> Checked {
         let (text, view) = (called.text(), called.json());
         match (path, called.status()) {
-            (_, None) => demand(!self.is_calm, "a calm cluster answers"),
+            (_, None) => require(!self.is_calm, "a calm cluster answers"),
             ("/ready" | "/ready?verbose", Some(status)) => self.ready(path, status, &view),
             ("/health", Some(status)) => {
-                demand(status == 200 && view["status"] == "ok", "a process that answers lives")
+                require(status == 200 && view["status"] == "ok", "a process that answers lives")
             }
             // Prophet may not have heard of the shard yet.
             ("/explain", Some(400)) => {
-                demand(view["error"].as_str().is_some_and(|why| why.contains("shard")), "no reason")
+                require(view["error"].as_str().is_some_and(|why| why.contains("shard")), "no reason")
             }
             ("/explain", Some(503)) if self.is_prophet_new() && text.contains("no leader that Prophet knows") => Ok(()),
-            (_, Some(503)) => demand(!self.is_calm && view["error"] != "", "only faults are a reason to refuse"),
+            (_, Some(503)) => require(!self.is_calm && view["error"] != "", "only faults are a reason to refuse"),
             (_, Some(status)) if status != 200 => Err("the request is valid".into()),
             ("/status", _) => status(&view),
             ("/shards" | "/shards?local=true", _) => self.shards(parse(&view)?),
             ("/stores", _) => self.stores(parse(&view)?),
             ("/prophet", _) => self.prophet(&view),
             ("/operators", _) => self.operators(parse(&view)?),
-            ("/explain", _) => demand(!elements(&view["explanation"]).is_empty(), "nothing is explained"),
-            ("/config", _) => self.world.model().intents.settings.judge_shown(&text, self.began),
+            ("/explain", _) => require(!elements(&view["explanation"]).is_empty(), "nothing is explained"),
+            ("/config", _) => self.world.model().intents.settings.check_shown(&text, self.began),
             ("/users", _) => self.users(&view),
-            ("/keyspaces", _) => demand(view["keyspaces"].is_array(), "it has no list"),
+            ("/keyspaces", _) => require(view["keyspaces"].is_array(), "it has no list"),
             ("/top", _) => top(&view),
             ("/timeline", _) => {
                 let times = elements(&view["events"]).iter().map(|event| event["at-ms"].as_u64());
-                demand(view["events"].is_array() && times.is_sorted(), "it is unsorted")
+                require(view["events"].is_array() && times.is_sorted(), "it is unsorted")
             }
             ("/metrics", _) => metrics(&text),
-            ("/version", _) => demand(view["wire"] == matrixkv::wire::ENCODING_VERSION, "it is another version"),
-            ("/openapi.json", _) => demand(view["paths"]["/openapi.json"].is_object(), "it does not describe itself"),
-            ("/ui/", _) => demand(text.contains("app.js"), "the page has no script"),
-            _ => demand(!text.is_empty(), "the file is empty"),
+            ("/version", _) => require(view["wire"] == matrixkv::wire::ENCODING_VERSION, "it is another version"),
+            ("/openapi.json", _) => require(view["paths"]["/openapi.json"].is_object(), "it does not describe itself"),
+            ("/ui/", _) => require(text.contains("app.js"), "the page has no script"),
+            _ => require(!text.is_empty(), "the file is empty"),
         }
     }
 
     fn ready(&self, path: &str, status: u16, view: &Value) -> Checked {
         let is_ready = view["status"] == "ready";
-        demand(status == if is_ready { 200 } else { 503 }, "status and body disagree")?;
-        demand(is_ready == (view["error"] == ""), "a reason belongs to a node that is not ready")?;
-        demand(is_ready || !self.is_calm, "each node of a calm cluster is ready")?;
+        require(status == if is_ready { 200 } else { 503 }, "status and body disagree")?;
+        require(is_ready == (view["error"] == ""), "a reason belongs to a node that is not ready")?;
+        require(is_ready || !self.is_calm, "each node of a calm cluster is ready")?;
         let checks = elements(&view["checks"]);
         if path == "/ready" {
-            return demand(checks.is_empty(), "the checks were not asked for");
+            return require(checks.is_empty(), "the checks were not asked for");
         }
         let is_missing = checks.iter().any(|check| check["needed"] == true && check["ok"] != true);
-        demand(!checks.is_empty() && is_missing != is_ready, "the checks and the verdict disagree")
+        require(!checks.is_empty() && is_missing != is_ready, "the checks and the verdict disagree")
     }
 
     /// Checks that each shard is shown with the descriptor that its replicas had in that epoch, and with the leader of
@@ -181,7 +181,7 @@ impl Look<'_> {
             let winner = model.terms.winner(id, shown.term);
             let mut leaders = shown.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leader);
             let is_winner = leaders.all(|leader| winner.is_none_or(|winner| leader.replica_id == winner.0));
-            demand(is_winner, &format!("{winner:?} leads {id} in that term"))?;
+            require(is_winner, &format!("{winner:?} leads {id} in that term"))?;
             let epoch = Epoch { conf_ver: shown.epoch.conf_ver, version: shown.epoch.version };
             // Prophet lists the initial shards, and recovered ones, before any store has created them.
             let Some(shard) = model.shards.reported(id, epoch) else { continue };
@@ -190,40 +190,40 @@ impl Look<'_> {
                 shows_key(&shard.range.start, start, start_base64) && shows_key(&shard.range.end, end, end_base64);
             let peers = shard.peers.iter().map(|peer| (peer.replica.0, peer.store.0, peer.role == PeerRole::Learner));
             let shown_peers = shown.replicas.iter().map(|peer| (peer.replica_id, peer.store_id, peer.learner));
-            demand(has_range && peers.eq(shown_peers), &format!("{id} was {}", crate::show::shard(shard)))?;
+            require(has_range && peers.eq(shown_peers), &format!("{id} was {}", crate::show::shard(shard)))?;
         }
         Ok(())
     }
 
     fn stores(&self, Stores { fresh, stores }: Stores) -> Checked {
         let knobs = self.world.knobs();
-        demand(fresh || !self.is_calm, "Prophet answers in a calm cluster")?;
+        require(fresh || !self.is_calm, "Prophet answers in a calm cluster")?;
         for store in &stores {
             let node =
                 (0..knobs.nodes).find(|node| store.name == self.world.name(*node)).ok_or("there is no such node")?;
             let label = (knobs.zones > 0).then(|| ("zone".to_owned(), format!("z{}", zone(node, knobs.zones))));
-            demand(store.labels == label.as_slice(), &format!("node{node} has the label {label:?}"))?;
+            require(store.labels == label.as_slice(), &format!("node{node} has the label {label:?}"))?;
             let config = self.world.options(node).config;
             // Compare only the host: a node that was just assigned new ports may not have restarted with them yet.
             let host = config.addr_advertise_raft.split(':').next().unwrap_or_default();
             let is_own = store.raft_address.starts_with(host) && store.client_address.starts_with(host);
-            demand(is_own, &format!("node{node} is elsewhere"))?;
-            demand(store.leader_count <= store.shard_count, "a leader is a replica")?;
+            require(is_own, &format!("node{node} is elsewhere"))?;
+            require(store.leader_count <= store.shard_count, "a leader is a replica")?;
         }
         let model = self.world.model();
         let known_by = if fresh { model.known_by(self.began) } else { Duration::ZERO };
         model.intents.removed_stores.iter().filter(|(_, at)| *at <= known_by).try_for_each(|(id, _)| {
             let is_removed = stores.iter().any(|store| store.store_id == *id && store.state == StoreState::Removed);
-            demand(is_removed, &format!("{} was removed", StoreId(*id)))
+            require(is_removed, &format!("{} was removed", StoreId(*id)))
         })
     }
 
     fn prophet(&self, view: &Value) -> Checked {
-        demand(view["fresh"] == true || !self.is_calm, "Prophet answers in a calm cluster")?;
+        require(view["fresh"] == true || !self.is_calm, "Prophet answers in a calm cluster")?;
         let members = self.members(view)?;
-        demand(!self.is_calm || members == self.world.model().intents.members, "Prophet has other members")?;
+        require(!self.is_calm || members == self.world.model().intents.members, "Prophet has other members")?;
         let leads = elements(&view["members"]).iter().any(|member| member["id"] == view["leader"]);
-        demand(leads || !self.is_calm, "the leader is no member")
+        require(leads || !self.is_calm, "the leader is no member")
     }
 
     /// Returns the nodes that host the members in `view`.
@@ -233,7 +233,7 @@ impl Look<'_> {
             (0..self.world.knobs().prophet_nodes).find(|node| member["name"] == self.world.name(*node))
         };
         let nodes: BTreeSet<_> = members.iter().filter_map(node).collect();
-        demand(nodes.len() == members.len(), "each member is another one of Prophet's nodes").map(|()| nodes)
+        require(nodes.len() == members.len(), "each member is another one of Prophet's nodes").map(|()| nodes)
     }
 
     /// Checks a response from a Prophet member. A removed member knows no leader, and lists the other members as it
@@ -242,14 +242,14 @@ impl Look<'_> {
         let (view, members) = (called.json(), self.world.model().intents.members.clone());
         let is_member = members.contains(&self.node);
         match (path, called.status()) {
-            (_, None) => demand(!self.is_calm, "a calm cluster answers"),
+            (_, None) => require(!self.is_calm, "a calm cluster answers"),
             ("/members", Some(200)) => {
                 let shown = self.members(&view)?;
                 let is_right = if is_member { shown == members } else { !shown.contains(&self.node) };
-                demand(!self.is_calm || is_right, &format!("the members are on the nodes {members:?}"))
+                require(!self.is_calm || is_right, &format!("the members are on the nodes {members:?}"))
             }
             ("/health", Some(status @ (200 | 503))) => {
-                demand(!self.is_calm || is_member == (status == 200), "only the members know a leader")
+                require(!self.is_calm || is_member == (status == 200), "only the members know a leader")
             }
             _ => Err("the request is valid".into()),
         }
@@ -257,24 +257,24 @@ impl Look<'_> {
 
     /// Checks the operator lists. An operator may start only while fewer than the limit for its kind are running.
     fn operators(&self, Operators { running, recent, total, .. }: Operators) -> Checked {
-        demand(total >= (running.len() + recent.len()) as u64, "the total lacks some")?;
+        require(total >= (running.len() + recent.len()) as u64, "the total lacks some")?;
         let is_running = |one: &Operator| one.outcome.is_empty() && (one.done as usize) < one.steps.len();
-        demand(running.iter().all(is_running) && !recent.iter().any(is_running), "an operator is in the wrong list")?;
+        require(running.iter().all(is_running) && !recent.iter().any(is_running), "an operator is in the wrong list")?;
         let model = self.world.model();
         LIMITS.iter().try_for_each(|(kind, limit)| {
             let ages: Vec<_> =
                 running.iter().filter(|one| one.kind == kind.to_string()).map(|one| one.age_ms).collect();
             let Some(youngest) = ages.iter().min() else { return Ok(()) };
             // Leave a margin, because Prophet's clock may be slow or may have been frozen.
-            let decided = self.began.saturating_sub(Duration::from_millis(*youngest) * 2 + PATIENCE * 3);
+            let decided = self.began.saturating_sub(Duration::from_millis(*youngest) * 2 + TIMEOUT * 3);
             let most = model.intents.settings.numbers(limit, model.known_by(decided)).max().unwrap_or(u64::MAX);
-            demand(ages.len() as u64 <= most, &format!("{limit} is {most}"))
+            require(ages.len() as u64 <= most, &format!("{limit} is {most}"))
         })
     }
 
     fn users(&self, view: &Value) -> Checked {
-        demand(view["users"].is_array() && elements(&view["users"]).iter().all(hides_tokens), "a token may be shown")?;
-        demand(self.world.knobs().has_users || elements(&view["users"]).is_empty(), "no user was added")
+        require(view["users"].is_array() && elements(&view["users"]).iter().all(hides_tokens), "a token may be shown")?;
+        require(self.world.knobs().has_users || elements(&view["users"]).is_empty(), "no user was added")
     }
 }
 
@@ -291,17 +291,17 @@ fn status(view: &Value) -> Checked {
     let health: Health = parse(view)?;
     let troubled = health.shards_unavailable + health.shards_leaderless + health.shards_short;
     let has_risk = elements(&view["problems"]).iter().any(|problem| problem["severity"] != "notice");
-    demand(view["healthy"] == !has_risk, "the verdict and the problems disagree")?;
-    demand(troubled <= health.shards && (troubled == 0 || has_risk), "the counts and the problems disagree")?;
-    demand(health.problems.is_sorted_by_key(|problem| problem.severity), "the most urgent problem comes first")
+    require(view["healthy"] == !has_risk, "the verdict and the problems disagree")?;
+    require(troubled <= health.shards && (troubled == 0 || has_risk), "the counts and the problems disagree")?;
+    require(health.problems.is_sorted_by_key(|problem| problem.severity), "the most urgent problem comes first")
 }
 
 fn metrics(text: &str) -> Checked {
     let mut samples = text.lines().filter(|line| !line.starts_with('#'));
     let is_sample =
         |line: &str| line.rsplit_once(' ').is_some_and(|(_, value)| value.parse::<f64>().is_ok_and(|n| n >= 0.0));
-    demand(text.contains("matrixkv_requests_in_flight") && text.ends_with("# EOF\n"), "the metrics are not complete")?;
-    samples.try_for_each(|line| demand(is_sample(line), &format!("{line:?} is no sample")))
+    require(text.contains("matrixkv_requests_in_flight") && text.ends_with("# EOF\n"), "the metrics are not complete")?;
+    samples.try_for_each(|line| require(is_sample(line), &format!("{line:?} is no sample")))
 }
 
 #[cfg(test)]

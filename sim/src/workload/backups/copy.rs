@@ -212,7 +212,7 @@ pub fn check_snapshot(world: &World, content: &Content, what: &str, during: Rang
     }
     if world.knobs().get::<Transactions>().writes_stripes {
         let found = stripes::KEYS.map(|key| content.rows.get(key.as_bytes()).map(|(value, _)| show::bytes(value)));
-        stripes::demand_equal(world, what, found);
+        stripes::require_equal(world, what, found);
     }
 }
 
@@ -334,6 +334,6 @@ fn check(
     }
     let settings = content.metadata["settings"].as_object().into_iter().flatten();
     let settings: Vec<Value> = settings.map(|(key, value)| json!({ "key": key, "value": value })).collect();
-    let checked = model.intents.settings.judge_shown(&json!({ "settings": settings }).to_string(), known_by);
+    let checked = model.intents.settings.check_shown(&json!({ "settings": settings }).to_string(), known_by);
     checked.map_err(|why| format!("has a wrong setting: {why}"))
 }

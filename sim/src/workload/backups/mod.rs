@@ -49,6 +49,6 @@ impl Workload for Backups {
         };
         let Some(backup) = copied.await.expect("clients do not die") else { return };
         phases.wait_for(Phase::Stopped).await;
-        restore::demand_equal_restore(&world, backup).await;
+        restore::require_equal_restore(&world, backup).await;
     }
 }

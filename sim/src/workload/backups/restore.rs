@@ -58,7 +58,7 @@ const KEEPER: &str = "keeper";
 const GENERATION_BIT: u32 = 44;
 
 /// Restores the backup, and reports how the new cluster differs from it.
-pub(super) async fn demand_equal_restore(first: &World, backed_up: BackedUp) {
+pub(super) async fn require_equal_restore(first: &World, backed_up: BackedUp) {
     let content = &backed_up.content;
     let mut rng = seeded_rng(first.knobs().seed, "restore");
     // With users, use at least two nodes, because the second learns of the users later than the first.
@@ -106,7 +106,7 @@ pub(super) async fn demand_equal_restore(first: &World, backed_up: BackedUp) {
         world.wall_clock(0).set_error_millis(0);
         second::stop(&world, &all).await?;
         let unlimited = world.moved(0);
-        all.iter().for_each(|node| unlimited.give_folder(*node, &world.disk(*node).image(), false));
+        all.iter().for_each(|node| unlimited.give_data_dir(*node, &world.disk(*node).image(), false));
         second::start(&unlimited, &all);
         second::exercise(&unlimited, second::ORDINARY, &mut rng).await
     };
@@ -178,13 +178,13 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     saved.check_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
     // Only a backup from a consistent snapshot includes the keyspaces.
     if backup.is_of_one_moment() && !keyspaces.is_empty() {
-        demand_keyspaces(env, &reader, &keyspaces).await.map_err(|why| format!("a restored etcd keyspace {why}"))?;
+        require_keyspaces(env, &reader, &keyspaces).await.map_err(|why| format!("a restored etcd keyspace {why}"))?;
     }
-    demand_new_versions(env, &reader, saved, unused_from).await?;
-    undo::demand_undo(env, &reader, &backup, saved, began).await?;
+    require_new_versions(env, &reader, saved, unused_from).await?;
+    undo::require_undo(env, &reader, &backup, saved, began).await?;
     let reader = restore_in_use(env, &reader, &backup, saved).await?;
     if let Source::Increments(increments) = source {
-        demand_refusal(env, &reader, &backup).await?;
+        require_refusal(env, &reader, &backup).await?;
         if increments > 0 && Backup::open(&env.shared_disk(), Path::new(BACKUP_DIRS[increments])).is_ok() {
             return Err("an increment is opened although its full backup has changed".into());
         }
@@ -194,7 +194,7 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
 
 /// Checks that the cluster's [`keyspace_rows`] equal `wanted`. No node of this cluster serves etcd's API, so no lease
 /// expires and no log is applied.
-async fn demand_keyspaces(env: &Platform, node: &str, wanted: &Rows) -> Result<(), String> {
+async fn require_keyspaces(env: &Platform, node: &str, wanted: &Rows) -> Result<(), String> {
     let program = Program::with_env(env.clone(), [node]);
     let mut found = Rows::new();
     let mut next = Some(RESERVED_RANGE_START.to_vec());
@@ -210,7 +210,7 @@ async fn demand_keyspaces(env: &Platform, node: &str, wanted: &Rows) -> Result<(
 }
 
 /// Checks that no restored key has a version that the first cluster has handed out, or still could.
-async fn demand_new_versions(env: &Platform, node: &str, saved: &Content, unused_from: u64) -> Result<(), String> {
+async fn require_new_versions(env: &Platform, node: &str, saved: &Content, unused_from: u64) -> Result<(), String> {
     let program = Program::with_env(env.clone(), [node]);
     for key in saved.rows.keys() {
         let found = program.get(key).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
@@ -264,7 +264,7 @@ fn put_administrator(name: &str) -> String {
 
 /// Checks that backups of two clusters cannot be mixed. The new cluster must not supply an increment on top of `last`,
 /// nor complete the full backup once its last file has been removed.
-async fn demand_refusal(env: &Platform, node: &str, last: &Backup) -> Result<(), String> {
+async fn require_refusal(env: &Platform, node: &str, last: &Backup) -> Result<(), String> {
     let nodes = [node.to_owned()];
     let foreign = backup::Place::new(&env.shared_disk(), Path::new("/foreign"));
     let increment = back_up_since(env, &nodes, foreign, Some(last), BACKUP_PACE, Moments::PerShard, |_| {}).await;

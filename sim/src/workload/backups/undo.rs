@@ -21,7 +21,7 @@ const COPIES: &[u8] = b"\0\0copy/";
 
 /// Overwrites and deletes keys, and checks that restoring their prefix undoes that. `saved` is the content of `backup`,
 /// and `began` is when its full restore through `node` started.
-pub(super) async fn demand_undo(
+pub(super) async fn require_undo(
     env: &Platform,
     node: &str,
     backup: &Backup,
@@ -54,7 +54,7 @@ pub(super) async fn demand_undo(
     if (sums.done, sums.kept) != (expected.missing, 1) {
         return Err(format!("a restore of the {} missing keys of a prefix gives {sums:?}", deleted.len()));
     }
-    demand_rows(env, node, &wanted, began).await?;
+    require_rows(env, node, &wanted, began).await?;
 
     selection.restore(env, &nodes, backup, true, TRIES, || {}).await?;
     selection.moved_to(COPIES).restore(env, &nodes, backup, false, TRIES, || {}).await?;
@@ -62,10 +62,10 @@ pub(super) async fn demand_undo(
         wanted.insert(key.clone(), saved.rows[key].clone());
         wanted.insert([COPIES, &key[BACKUP_PREFIX.len()..]].concat(), saved.rows[key].clone());
     }
-    demand_rows(env, node, &wanted, began).await
+    require_rows(env, node, &wanted, began).await
 }
 
-async fn demand_rows(env: &Platform, node: &str, wanted: &Rows, began: Instant) -> Result<(), String> {
+async fn require_rows(env: &Platform, node: &str, wanted: &Rows, began: Instant) -> Result<(), String> {
     let found = read_rows(env, node).await?;
     compare(&found, wanted, |_| true, aged_up_to(env.now().since(began)))
         .map_err(|why| format!("after the restore of a prefix the cluster {why}"))

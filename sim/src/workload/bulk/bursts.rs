@@ -107,7 +107,7 @@ async fn send_pipeline(client: &Client<World>, node: usize, burst: Burst, keys: 
     let mut is_done = true;
     for keys in commands {
         let outcome = connection.read().await.and_then(Reply::into_value);
-        client.demand_served(node, sent, &outcome, || format!("a burst on {}", keys[0]));
+        client.require_served(node, sent, &outcome, || format!("a burst on {}", keys[0]));
         is_done &= outcome.is_ok();
         if !matches!(burst, Burst::Get | Burst::Delete) {
             keys.iter().for_each(|key| client.note_write(key, value, &outcome));

@@ -31,7 +31,7 @@ pub async fn check_all_keys<G: Cluster>(mut client: Client<G>) -> Result<(), Str
         let (node, env) = (pick(&mut rng, &cluster.nodes_up()), client.env.clone());
         let checking = within(&env, until.saturating_sub(cluster.now()), check(&mut client, node, flush, &mut rng));
         let outcome = checking.await.unwrap_or(Err(Error::Abandoned));
-        client.demand_valid(node, &outcome, || "the commands on all keys".into());
+        client.require_valid(node, &outcome, || "the commands on all keys".into());
         match outcome {
             Ok(()) | Err(Error::Invalid(_)) => return Ok(()),
             Err(error) => {

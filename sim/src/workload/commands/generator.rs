@@ -145,7 +145,7 @@ impl<G: Cluster> Generator<G> {
         calls.iter().flat_map(|call| &call.steps).for_each(|step| self.keys[step.slot].observe(step));
         let copied: Vec<_> = self.keys.iter().filter_map(|key| Some(key.copied.as_ref()?.id.as_ref()?.0)).collect();
         let timing = self.client.timing_of(&self.keys.each_ref().map(|key| &key.name[..]));
-        let verdict = self.model.judge(calls, &copied, &timing);
+        let verdict = self.model.check(calls, &copied, &timing);
         let is_over = |unique: &mut UniqueWrite| verdict.is_err() || !self.model.may_have(unique.slot, &unique.value);
         self.writes.extract_if(.., is_over).for_each(|unique| record.observer.requests().note_write(unique.write));
         if let Err(Stuck::Wrong(why)) = &verdict {

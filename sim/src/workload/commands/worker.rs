@@ -213,7 +213,7 @@ impl<G: Cluster> Worker<G> {
         self.order.1 += 1;
         self.client.count(&outcome);
         self.client.count_for(Clients::Commands, &outcome);
-        self.client.demand_served(self.node, sent, &outcome, || request.clone());
+        self.client.require_served(self.node, sent, &outcome, || request.clone());
         self.turn.is_ambiguous |= matches!(outcome, Err(Error::Invalid(_)));
         let mut claims = outcome.clone().unwrap_or_default().into_iter();
         let step = |(slot, action)| Step { slot, action, claims: claims.next().unwrap_or_default() };

@@ -34,7 +34,7 @@ pub(super) async fn run(world: &World, plan: &Plan, phases: &Phases) {
     }
     let copy = world.fork(FIRST_COPY);
     for node in second::all(world) {
-        copy.give_folder(node, &world.disk(node).image(), false);
+        copy.give_data_dir(node, &world.disk(node).image(), false);
         copy.start(node);
     }
     phases.wait_for(Phase::Healed).await;
@@ -43,7 +43,7 @@ pub(super) async fn run(world: &World, plan: &Plan, phases: &Phases) {
         let reading = copy.spawn(0, async move { Client::new(reader, 0).read_prefix(node, "").await });
         reading.await.expect("clients do not die");
     }
-    second::judge_clients(&copy);
+    second::check_clients(&copy);
     copy.abandon().await;
     world.record().count("drills", 1);
 }

@@ -25,7 +25,7 @@ pub async fn bootstrap(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()
     if world.knobs().has_users {
         users::add(world.clone()).await;
     }
-    second::demand_whole(world).await?;
+    second::require_recovery(world).await?;
     for number in 0..rng.between(0, 3) {
         split(world, number, &draw_boundary(rng)).await;
     }
@@ -38,7 +38,7 @@ pub async fn bootstrap(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()
 pub async fn start_empty(world: &World, nodes: &[usize]) {
     second::kill(world, nodes, KillKind::Process).await;
     for &node in nodes {
-        world.replace_folder(node);
+        world.replace_data_dir(node);
         world.forbid_founding(node);
     }
     second::start(world, nodes);
@@ -58,7 +58,7 @@ pub async fn stores_of(world: &World, nodes: &[usize]) -> Option<Vec<u64>> {
 /// Does what `ctl recover --yes` does for the `lost` nodes, which must be down, and their `stores`.
 pub async fn recover(world: &World, lost: &[usize], stores: Vec<u64>) -> Option<()> {
     let (observer, left) = (&world.record().observer, others(world, lost));
-    lost.iter().for_each(|node| observer.lost_folder(*node));
+    lost.iter().for_each(|node| observer.lost_data_dir(*node));
     let mut shards = world.model().shards.descriptors();
     shards.retain(|shard| !left.iter().any(|node| world.model().progress.has_data(*node, shard.id)));
     shards.iter().for_each(|shard| observer.lost_shard(shard.id));

@@ -29,9 +29,9 @@ pub async fn late_mount(world: &World, marks: &Marks, rng: &mut Rng) -> Option<(
         world.sleep(rng.duration(Duration::ZERO, millis(5000))).await;
     }
     second::stop(world, &[node]).await?;
-    world.record().observer.lost_folder(node);
+    world.record().observer.lost_data_dir(node);
     // Prophet removes the old store once the new one has taken all its replicas.
-    world.give_folder(node, &own, true);
+    world.give_data_dir(node, &own, true);
     world.restart(node);
     second::inject_faults(world, 2, rng.fork()).await;
     marks.during(world, &all(world), rng.fork(), world.sleep(MEMORY_SAVED)).await;

@@ -129,7 +129,7 @@ impl PutBack {
             PutBack::LateMount => members::late_mount(&world, marks, rng).await?,
             PutBack::DroppedMember => members::dropped(&world, rng).await?,
         }
-        second::demand_whole(&world).await?;
+        second::require_recovery(&world).await?;
         marks.read_all(&world).await?;
         second::exercise(&world, second::ORDINARY, rng).await
     }

@@ -15,7 +15,7 @@ use crate::{
     cluster::{Cluster, call::Call},
     env::{Image, KillKind},
     knobs::{millis, pick},
-    workload::second::{self, all, demand_exit, start, stop},
+    workload::second::{self, all, require_exit, start, stop},
     world::World,
 };
 
@@ -76,9 +76,9 @@ fn must_keep(world: &World, node: usize, key: &[u8]) -> bool {
 async fn copy_for_drill(world: &World, nodes: &[usize]) -> Option<World> {
     stop(world, &all(world)).await?;
     let drill = world.fork(FIRST_COPY);
-    nodes.iter().for_each(|node| drill.give_folder(*node, &world.disk(*node).image(), false));
+    nodes.iter().for_each(|node| drill.give_data_dir(*node, &world.disk(*node).image(), false));
     start(world, &all(world));
-    second::demand_whole(world).await?;
+    second::require_recovery(world).await?;
     Some(drill)
 }
 
@@ -94,7 +94,7 @@ async fn replace_from_drill(
     second::kill(world, &[node], KillKind::Power).await;
     world.keep_away(node);
     let copy = drill.moved(0);
-    copy.give_folder(node, &drill.disk(node).image(), true);
+    copy.give_data_dir(node, &drill.disk(node).image(), true);
     copy.start(node);
     let clients = rng.fork();
     let beside_copy = async {
@@ -113,8 +113,8 @@ async fn replace_from_drill(
 
 /// Replaces the data directory of `node` with `image`.
 fn put_back(world: &World, node: usize, image: &Image, is_stale: bool) {
-    world.record().observer.lost_folder(node);
-    world.give_folder(node, image, is_stale);
+    world.record().observer.lost_data_dir(node);
+    world.give_data_dir(node, image, is_stale);
     world.disk(node).power_loss();
 }
 
@@ -128,7 +128,7 @@ pub async fn from_before_restarts(world: &World, marks: &Marks, rng: &mut Rng) -
     for _ in 0..pick(rng, &[1, 2, 2, 3]) {
         stop(world, &nodes).await?;
         start(world, &nodes);
-        second::demand_whole(world).await?;
+        second::require_recovery(world).await?;
     }
     marks.write(world, 5, rng).await?;
     world.sleep(MEMORY_SAVED).await;
@@ -137,7 +137,7 @@ pub async fn from_before_restarts(world: &World, marks: &Marks, rng: &mut Rng) -
     nodes.iter().zip(&copies).for_each(|(node, copy)| put_back(world, *node, copy, true));
     for _ in 0..2 {
         start(world, &nodes);
-        marks.during(world, &all(world), rng.fork(), demand_exit(world, &nodes, KNOWN_AS_OLD)).await?;
+        marks.during(world, &all(world), rng.fork(), require_exit(world, &nodes, KNOWN_AS_OLD)).await?;
     }
     nodes.iter().zip(&originals).for_each(|(node, original)| put_back(world, *node, original, false));
     start(world, &nodes);
@@ -159,7 +159,7 @@ pub async fn in_quiet_cluster(world: &World, marks: &Marks, rng: &mut Rng) -> Op
         world.sleep(millis(pick(rng, &[0, 3000]))).await;
         world.restart(next);
     }
-    marks.during(world, &all(world), rng.fork(), demand_exit(world, &[node], KNOWN_AS_OLD)).await?;
+    marks.during(world, &all(world), rng.fork(), require_exit(world, &[node], KNOWN_AS_OLD)).await?;
     world.restart(last);
     folders::start_empty(world, &[node]).await;
     Some(())
@@ -175,13 +175,13 @@ pub async fn given_up(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()>
     marks.write(world, 3, rng).await?;
     second::kill(world, &lost, KillKind::Process).await;
     let hasty = world.fork(0);
-    hasty.give_folder(survivor, &world.disk(survivor).image(), false);
+    hasty.give_data_dir(survivor, &world.disk(survivor).image(), false);
     hasty.start(survivor);
     folders::recover(&hasty, &lost, stores).await?;
     world.sleep(MEMORY_SAVED).await;
     lost.iter().for_each(|node| world.expect_refusal(*node, true));
     start(world, &lost);
-    demand_exit(world, &lost, "a node beside it has given it up").await?;
+    require_exit(world, &lost, "a node beside it has given it up").await?;
     stop(&hasty, &[survivor]).await?;
     for &node in &lost {
         // No node has started more often than this.

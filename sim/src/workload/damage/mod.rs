@@ -12,7 +12,7 @@ use super::{
     phases::{Phase, Phases},
 };
 use crate::{
-    check::{Invariant, sums::DAMAGE_MARK},
+    check::{Invariant, sums::CORRUPTION_MARKER},
     cluster::{Cluster, probe},
     fault::InnerCalls,
     plan::Plan,
@@ -39,7 +39,7 @@ impl Workload for Damage {
             );
         }
         phases.wait_for(Phase::Idle).await;
-        let marked = || world.nodes_up().into_iter().find(|node| world.disk(*node).has_file(DAMAGE_MARK));
+        let marked = || world.nodes_up().into_iter().find(|node| world.disk(*node).has_file(CORRUPTION_MARKER));
         let has_no_mark = || marked().map_or(Ok(()), |node| Err(format!("node{node} keeps its mark of damage")));
         probe::eventually(&world, async || has_no_mark()).await;
         let Some(node) = world.model().intents.damage.files_aside else { return };

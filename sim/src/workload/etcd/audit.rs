@@ -23,7 +23,7 @@ const BEFORE_MOVE: Duration = Duration::from_secs(4);
 
 /// Checks that all leases expire with their keys, that a waiter gets a released lock, and that each watcher reaches the
 /// last revision.
-pub async fn demand_progress(world: World, history: Shared, watchers: Vec<Watcher>) {
+pub async fn require_progress(world: World, history: Shared, watchers: Vec<Watcher>) {
     let auditor = |name: &str| Caller::new(&world, &history, name.into()).with_long_timeout();
     let mut caller = auditor("auditor");
     let has_no_leases = async move || {
@@ -82,7 +82,7 @@ async fn pass_lock(first: &mut Caller, second: &mut Caller) -> Result<(), String
 }
 
 /// Checks that the sequencer follows the leader of its shard, and that this move neither renews nor ends a lease.
-pub async fn demand_move(world: World, history: Shared) {
+pub async fn require_move(world: World, history: Shared) {
     let mut caller = Caller::new(&world, &history, "mover".into()).with_long_timeout();
     // After a failed call, start over with a new lease: a failover is allowed to renew the old one.
     eventually(&world, async move || check_move(&mut caller).await).await;

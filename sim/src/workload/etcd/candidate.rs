@@ -70,9 +70,9 @@ pub async fn lock(caller: &mut Caller, name: &str, lease: i64) -> Option<Bytes> 
 /// Requests the lock again as its holder, and cancels that call. The holder's key must survive.
 async fn abandon_second_call(caller: &mut Caller, lease: i64) {
     let Ok(connection) = caller.connect().await else { return };
-    let ((request, own), patience) =
+    let ((request, own), time_limit) =
         (enqueue(caller, NAME, lease, Bytes::new()), caller.rng.duration(millis(1), millis(40)));
-    timeout(patience, connection.call::<LockResponse>("v3lockpb.Lock/Lock", &request)).await.ok();
+    timeout(time_limit, connection.call::<LockResponse>("v3lockpb.Lock/Lock", &request)).await.ok();
     caller.think(millis(800)).await;
     // The call may be delayed until after the release. It then joins the queue anew, and deletes its key on leaving.
     may_delete(caller, &own);

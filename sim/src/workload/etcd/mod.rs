@@ -96,12 +96,12 @@ impl Workload for Etcd {
         if may_be_torn(&world) {
             return;
         }
-        let auditing = audit::demand_progress(world.clone(), history.clone(), watchers);
+        let auditing = audit::require_progress(world.clone(), history.clone(), watchers);
         world.watcher().spawn(auditing).await.expect("clients do not die");
         world.record().count("etcd revisions", history.lock().log.len() as u64);
         if passes(&world, &plan, &history) && self.is_dense {
             phases.wait_for(Phase::Commands).await;
-            world.watcher().spawn(audit::demand_move(world.clone(), history)).await.expect("clients do not die");
+            world.watcher().spawn(audit::require_move(world.clone(), history)).await.expect("clients do not die");
         }
     }
 }

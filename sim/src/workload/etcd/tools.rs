@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    cluster::{Cluster, PATIENCE, call::Call, login},
+    cluster::{Cluster, TIMEOUT, call::Call, login},
     knobs::millis,
 };
 
@@ -64,7 +64,7 @@ async fn stay_within_prefixes(mut caller: Caller, mut user: Value) {
     caller.login = (LIMITED, LIMITED);
     for node in world.nodes_up() {
         let Ok(connection) = caller.connect_to(node).await else { continue };
-        match within(&caller.env, PATIENCE, connection.call::<RangeResponse>("KV/Range", &all_keys())).await {
+        match within(&caller.env, TIMEOUT, connection.call::<RangeResponse>("KV/Range", &all_keys())).await {
             Some(Ok(_)) => {
                 let why = format!("node{node} lists the whole keyspace for a user with a prefix");
                 return world.record().violation(Invariant::Rights, world.now(), why);

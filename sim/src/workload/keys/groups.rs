@@ -15,7 +15,7 @@ use crate::{
     client::{BACK_OFF, Client, Error, FIRST_PAUSE_MAX, Job, jobs, register::Operation},
     cluster::Cluster,
     history::Function,
-    knobs::{Clients, KeyShape, Knobs, USUAL_ANSWER},
+    knobs::{Clients, KeyShape, Knobs, USUAL_LATENCY},
     plan::Plan,
 };
 
@@ -65,7 +65,7 @@ fn pause_max(group: Clients, knobs: &Knobs) -> Duration {
         _ => {
             let endless = [Clients::Monotonic, Clients::Churn, Clients::Counter];
             let count: usize = endless.iter().map(|group| knobs.numbers_of(*group).len()).sum();
-            (knobs.think_max + USUAL_ANSWER) * (10 * count) as u32 / knobs.clients as u32
+            (knobs.think_max + USUAL_LATENCY) * (10 * count) as u32 / knobs.clients as u32
         }
     }
 }

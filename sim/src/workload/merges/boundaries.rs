@@ -24,7 +24,7 @@ const MERGE_AFTER_MAX: Duration = Duration::from_secs(10);
 const TINY_SPLIT_LOAD: u64 = 100;
 
 /// Waits until the boundaries have settled, in a run that has had merges or is expected to have them.
-pub(super) async fn demand_settled_boundaries(world: &World) {
+pub(super) async fn require_settled_boundaries(world: &World) {
     let (knobs, observer) = (world.knobs(), &world.record().observer);
     let merge_after = merge_after(world);
     if merge_after.is_none() && observer.model().tally.merge_steps == 0 {

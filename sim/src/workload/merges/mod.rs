@@ -43,6 +43,6 @@ impl Workload for Merges {
             reshape::reshape(&world, plan.heal_at).await;
         }
         phases.wait_for(Phase::Healed).await;
-        boundaries::demand_settled_boundaries(&world).await;
+        boundaries::require_settled_boundaries(&world).await;
     }
 }

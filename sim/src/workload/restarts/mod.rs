@@ -64,7 +64,7 @@ impl Workload for Restarts {
         }
         phases.wait_for(Phase::Read).await;
         for node in world.nodes_up().into_iter().filter(|node| is_healthy(&world, *node)) {
-            eventually(&world, async || demand_no_leftovers(&world, node)).await;
+            eventually(&world, async || require_no_leftovers(&world, node)).await;
         }
     }
 }
@@ -77,7 +77,7 @@ fn is_healthy(world: &World, node: usize) -> bool {
 
 /// Checks a copy of the node's disk for leftovers. This copy includes unsynced bytes, because an idle node need not
 /// sync a removal.
-fn demand_no_leftovers(world: &World, node: usize) -> Result<(), String> {
+fn require_no_leftovers(world: &World, node: usize) -> Result<(), String> {
     let copy = SimDisk::new(0, node, Trace::new());
     copy.put_back(&world.disk(node).image());
     let found = inspect(&copy, |engine| Ok(leftovers::find(&engine.view())));

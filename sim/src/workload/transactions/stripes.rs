@@ -90,14 +90,14 @@ pub async fn work(world: World, plan: Plan, role: Role) {
                     Role::List => scan_plainly(&mut client, node, &mut rng).await,
                     _ => scan_snapshot(&mut client, node, pick(&mut rng, &[1, 3, 10, 10])).await,
                 };
-                client.demand_valid(node, &outcome, || "a scan".into());
+                client.require_valid(node, &outcome, || "a scan".into());
             }
         }
     }
 }
 
 /// Reports a violation unless the read `what` found the same value in all keys, which are only written together.
-pub fn demand_equal<T: PartialEq + Debug>(world: &World, what: &str, found: impl AsRef<[T]>) {
+pub fn require_equal<T: PartialEq + Debug>(world: &World, what: &str, found: impl AsRef<[T]>) {
     let found = found.as_ref();
     if found.iter().any(|value| *value != found[0]) {
         let why = format!("{what} finds {found:?} in keys that are only written together");
@@ -132,7 +132,7 @@ impl Together<'_> {
         let body = outcome.map(|response| response.json()).unwrap_or_default();
         if let Some(results) = elements(&body["results"]).get(..keys.len()).filter(|_| reads) {
             let found: Vec<_> = results.iter().map(|result| &result["value"]).collect();
-            demand_equal(&client.cluster, &format!("a transaction on {keys:?} through node{node}"), found);
+            require_equal(&client.cluster, &format!("a transaction on {keys:?} through node{node}"), found);
             client.cluster.record().count("stripes read by transactions", (keys == KEYS).into());
         }
     }
@@ -149,7 +149,7 @@ async fn restore_boundary(world: &World, rng: &mut Rng) {
 async fn scan_snapshot(client: &mut Client<World>, node: usize, limit: usize) -> Outcome<()> {
     let pages = client.pages(node, Scan::of_prefix(PREFIX, Order::Ascending, limit).with(CONSISTENT)).await?;
     let found = KEYS.map(|key| pages.iter().find_map(|page| page.text(key)));
-    demand_equal(&client.cluster, &format!("a consistent scan of {PREFIX} through node{node}"), found);
+    require_equal(&client.cluster, &format!("a consistent scan of {PREFIX} through node{node}"), found);
     client.cluster.record().count("stripes scanned", 1);
     let Some(cut) = &pages[0].cut else { return Ok(()) };
     client.send(node, &Request::new("DELETE", format!("/cuts?cut={cut}"), "")).await.map(drop)
@@ -161,7 +161,7 @@ async fn scan_plainly(client: &mut Client<World>, node: usize, rng: &mut Rng) ->
     // Check only a complete scan. Long values may fill a small page before all keys are read.
     if page.next.is_none() {
         let what = format!("a plain scan of {PREFIX} through node{node}");
-        demand_equal(&client.cluster, &what, KEYS.map(|key| page.text(key)));
+        require_equal(&client.cluster, &what, KEYS.map(|key| page.text(key)));
         client.cluster.record().count("stripes scanned plainly", 1);
     }
     Ok(())
@@ -170,7 +170,7 @@ async fn scan_plainly(client: &mut Client<World>, node: usize, rng: &mut Rng) ->
 async fn list(client: &Client<World>, node: usize) -> Outcome<()> {
     let keys = list_keys(&mut [&mut client.connect_redis(node).await?], &format!("{PREFIX}*"), None).await?;
     let found = KEYS.map(|key| keys.iter().any(|listed| listed == key));
-    demand_equal(&client.cluster, &format!("KEYS {PREFIX}* through node{node}"), found);
+    require_equal(&client.cluster, &format!("KEYS {PREFIX}* through node{node}"), found);
     client.cluster.record().count("stripes listed", 1);
     Ok(())
 }

@@ -75,7 +75,7 @@ impl<G: Cluster> Worker<G> {
     pub fn conclude<T>(&self, how: &str, sent: Duration, outcome: &Outcome<T>) -> bool {
         self.client.count(outcome);
         self.client.count_for(Clients::Transactions, outcome);
-        self.client.demand_served(self.node, sent, outcome, || how.into());
+        self.client.require_served(self.node, sent, outcome, || how.into());
         !has_failed(outcome)
     }
 

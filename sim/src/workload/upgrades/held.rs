@@ -26,7 +26,7 @@ pub(super) async fn finish(world: World, heal_at: Duration, end_at: Duration) {
                 return world.record().count("held upgrades that have ended", 1);
             }
             if !called.is_undecided() && called.status() != Some(200) && !called.text().contains("an older build") {
-                return world.misleads(format!("POST /upgrade is answered with {called}"));
+                return world.report_wrong_admin_response(format!("POST /upgrade is answered with {called}"));
             }
         }
         world.sleep(PAUSE).await;

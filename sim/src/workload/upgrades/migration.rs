@@ -44,7 +44,7 @@ const THRESHOLDS_OF_COMMANDS: [&str; 9] = [
 ];
 
 /// Migrates the archive that the seed picks, and reports any lost key.
-pub(super) async fn demand_whole_migration(first: &World) {
+pub(super) async fn require_complete_migration(first: &World) {
     let seed = first.knobs().seed;
     let archive = &ARCHIVES[(seed % ARCHIVES.len() as u64) as usize];
     let lacks_a_store = !(seed / ARCHIVES.len() as u64).is_multiple_of(3);
@@ -60,18 +60,18 @@ pub(super) async fn demand_whole_migration(first: &World) {
         let mut present = second::all(&world);
         let late = lacks_a_store.then(|| present.remove(rng.below(archive.nodes as u64) as usize));
         join_all(present.iter().map(|node| start_despite_cuts(&world, archive, *node, rng.fork()))).await;
-        demand_rows(&world, archive, &present).await?;
+        require_rows(&world, archive, &present).await?;
         if let Some(user) = archive.user {
             remove_user(&world, archive, &present, user).await?;
         }
         if let Some(node) = late {
             start_despite_cuts(&world, archive, node, rng.fork()).await;
-            demand_rows(&world, archive, &second::all(&world)).await?;
+            require_rows(&world, archive, &second::all(&world)).await?;
             world.record().count("migrations with a store missing", 1);
         }
         let Some(user) = archive.user else { return second::exercise(&world, second::ORDINARY, &mut rng).await };
         // The ordinary workloads have no token for these clusters.
-        demand_no_access(&world, archive, &second::all(&world), user).await
+        require_no_access(&world, archive, &second::all(&world), user).await
     };
     if second::run(first, &format!("the cluster that is migrated from {}", archive.name), knobs, story).await {
         first.record().count("clusters migrated", 1);
@@ -111,7 +111,7 @@ fn address(archive: &Archive, node: usize, user: &str) -> String {
 }
 
 /// Checks that all `nodes` serve the same rows, and that those are the archive's rows.
-async fn demand_rows(world: &World, archive: &'static Archive, nodes: &[usize]) -> Option<()> {
+async fn require_rows(world: &World, archive: &'static Archive, nodes: &[usize]) -> Option<()> {
     let checked = world.watcher().spawn(check_rows(world.clone(), archive, nodes.to_vec()));
     checked.await.expect("clients do not die").map_or_else(|why| second::fail(world, Invariant::Durable, why), Some)
 }
@@ -149,12 +149,12 @@ async fn remove_user(world: &World, archive: &Archive, nodes: &[usize], user: &s
     {
         world.sleep(POLL_INTERVAL).await;
     }
-    demand_no_access(world, archive, nodes, user).await?;
+    require_no_access(world, archive, nodes, user).await?;
     world.record().count("users removed after a migration", 1);
     Some(())
 }
 
-async fn demand_no_access(world: &World, archive: &Archive, nodes: &[usize], user: &str) -> Option<()> {
+async fn require_no_access(world: &World, archive: &Archive, nodes: &[usize], user: &str) -> Option<()> {
     let deadline = world.now() + TIMEOUT;
     for &node in nodes {
         let is_refused = || async { (status_of_read(world, archive, node, user).await == Some(401)).ok_or(()) };

@@ -42,7 +42,7 @@ impl Workload for Upgrades {
         }
         if self.migrates {
             phases.wait_for(Phase::Stopped).await;
-            migration::demand_whole_migration(&world).await;
+            migration::require_complete_migration(&world).await;
         }
     }
 }

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     check::{Invariant, register::Fate},
     cluster::{
-        Cluster, PATIENCE,
+        Cluster, TIMEOUT,
         call::{Call, Called, elements},
         login::{NAME, TOKEN},
     },
@@ -194,8 +194,8 @@ impl Users {
     }
 
     /// Checks that `node` responds with `status` if `call` is sent with `token`.
-    pub(super) async fn demand(&self, token: &str, node: usize, call: Call, status: u16) {
-        let called = self.send(token, node, &call, PATIENCE).await;
+    pub(super) async fn require(&self, token: &str, node: usize, call: Call, status: u16) {
+        let called = self.send(token, node, &call, TIMEOUT).await;
         if called.status() != Some(status) {
             self.violation(format!("node{node} answers {call} for {token:?} with {called} instead of {status}"));
         }
@@ -207,7 +207,7 @@ impl Users {
         let world = &self.world;
         let timed = async |path: &str, address: String| {
             let began = world.now();
-            (Call::get(path).at(world, address, PATIENCE).await.status(), world.now() - began >= WRONG_TOKEN_WAITS)
+            (Call::get(path).at(world, address, TIMEOUT).await.status(), world.now() - began >= WRONG_TOKEN_WAITS)
         };
         let address = world.http_address(node);
         let guesses = join_all((0..GUESSES).map(|_| timed("/metrics", format!("guess@{address}"))));
@@ -233,17 +233,17 @@ impl Users {
         self.audit_monitoring(node).await;
         self.guess(node).await;
         for user in self.list(node).await.iter().filter(|user| user["name"] != NAME) {
-            self.demand(TOKEN, node, remove(user["name"].as_str().unwrap_or_default()), 200).await;
+            self.require(TOKEN, node, remove(user["name"].as_str().unwrap_or_default()), 200).await;
         }
-        self.demand(TOKEN, node, put("twin", &Account::new(TOKEN, Role::Client)), 400).await;
-        self.demand(TOKEN, node, put("viewer", &Account::new("console", Role::Viewer)), 200).await;
-        self.demand(TOKEN, node, put(NAME, &Account::new(TOKEN, Role::Viewer)), 400).await;
-        self.demand(TOKEN, node, remove(NAME), 400).await;
+        self.require(TOKEN, node, put("twin", &Account::new(TOKEN, Role::Client)), 400).await;
+        self.require(TOKEN, node, put("viewer", &Account::new("console", Role::Viewer)), 200).await;
+        self.require(TOKEN, node, put(NAME, &Account::new(TOKEN, Role::Viewer)), 400).await;
+        self.require(TOKEN, node, remove(NAME), 400).await;
         let events = Call::get("/ui/events");
         let watching = self.send("console", node, &events, CONSOLE_WITHIN * 3);
         let removal = async {
             self.world.sleep(CONSOLE_WITHIN).await;
-            self.demand(TOKEN, node, remove("viewer"), 200).await;
+            self.require(TOKEN, node, remove("viewer"), 200).await;
         };
         let (called, ()) = join(watching, removal).await;
         let has = |name: &&str| called.text().contains(&format!("event: {name}\n"));

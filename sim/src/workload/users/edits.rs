@@ -80,8 +80,13 @@ impl Users {
     /// expires. Also checks that a user with the backup permission can record a backup, which `/status` then shows.
     pub(super) async fn audit_edits(&self, node: usize) {
         let world = &self.world;
-        self.demand(TOKEN, node, put("nightly", &Account { backs_up: true, ..Account::new("old", Role::Client) }), 200)
-            .await;
+        self.require(
+            TOKEN,
+            node,
+            put("nightly", &Account { backs_up: true, ..Account::new("old", Role::Client) }),
+            200,
+        )
+        .await;
         let rotation = rotate("nightly", "new", &format!("{}ms", OVERLAP.as_millis()));
         let rotated = rotation.to(world, node).await;
         let knowing = elements(&rotated.json()["nodes"]).iter().filter(|node| node["knows"] == true).count();
@@ -90,15 +95,15 @@ impl Users {
             self.violation(format!("{} nodes run, and node{node} answers {rotation} with {rotated}", nodes.len()));
         }
         for other in nodes {
-            self.demand("new", other, Call::get("/metrics"), 200).await;
+            self.require("new", other, Call::get("/metrics"), 200).await;
         }
-        self.demand("new", node, Call::post("/backups", json!({ "command": "done" })), 200).await;
+        self.require("new", node, Call::post("/backups", json!({ "command": "done" })), 200).await;
         let status = Call::get("/status").to(world, node).await;
         if !status.json()["last-backup"].is_u64() {
             self.violation(format!("a backup was noted, and node{node} answers GET /status with {status}"));
         }
         world.sleep(2 * OVERLAP).await;
-        self.demand("old", node, Call::get("/metrics"), 401).await;
-        self.demand(TOKEN, node, remove("nightly"), 200).await;
+        self.require("old", node, Call::get("/metrics"), 401).await;
+        self.require(TOKEN, node, remove("nightly"), 200).await;
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     cluster::{
         Cluster,
         call::Call,
-        login::{self, NAME, TOKEN, ask_without_token},
+        login::{self, NAME, TOKEN, send_without_token},
         probe,
     },
     env::KillKind,
@@ -178,7 +178,7 @@ async fn begin_with_admin(world: &World, rng: &mut Rng) -> Option<()> {
     let until = world.now() + World::SETTLES_WITHIN;
     while !waiting.is_empty() {
         let node = pick(rng, &waiting);
-        if ask_without_token(world, node).await == Ok(200) {
+        if send_without_token(world, node).await == Ok(200) {
             return fail(world, format!("node{node} has a first administrator, and serves a request without a token"));
         }
         match with_token(node).await {

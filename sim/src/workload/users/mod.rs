@@ -36,7 +36,7 @@ use crate::{
     check::Invariant,
     cluster::{
         Cluster,
-        login::{ask_without_token, put_user},
+        login::{put_user, send_without_token},
         probe,
     },
     knobs::pick,
@@ -109,7 +109,7 @@ async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenant {
             }
             if !closed.contains(&node) {
                 // Until a node learns of the first user, it allows every request.
-                closed.extend((ask_without_token(&world, node).await == Ok(401)).then_some(node));
+                closed.extend((send_without_token(&world, node).await == Ok(401)).then_some(node));
             } else if tenant.rng.chance(0.5) {
                 let login = tenant.draw_login();
                 tenant.use_http(node, login).await;
@@ -154,9 +154,9 @@ async fn request_without_token(cluster: impl Cluster) {
     let mut closed = BTreeSet::new();
     loop {
         for node in cluster.nodes_up() {
-            let status = ask_without_token(&cluster, node).await;
+            let status = send_without_token(&cluster, node).await;
             // An old copy of a data directory may lack the user, and so does a second cluster.
-            let may_have_forgotten = cluster.lost_its_folder(node);
+            let may_have_forgotten = cluster.lost_its_data_dir(node);
             match status {
                 Ok(401) => drop(closed.insert(node)),
                 Ok(200) if closed.contains(&node) && !may_have_forgotten => {

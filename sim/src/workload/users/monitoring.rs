@@ -2,7 +2,7 @@
 
 use super::changes::Users;
 use crate::{
-    cluster::{PATIENCE, call::Call, login::NAME},
+    cluster::{TIMEOUT, call::Call, login::NAME},
     knobs::monitor_address,
 };
 
@@ -21,7 +21,7 @@ impl Users {
     pub(super) async fn audit_monitoring(&self, node: usize) {
         let address = monitor_address(&self.world.http_address(node));
         for (path, status) in ROUTES {
-            let called = Call::get(path).at(&self.world, address.clone(), PATIENCE).await;
+            let called = Call::get(path).at(&self.world, address.clone(), TIMEOUT).await;
             let text = called.text();
             if called.status() != Some(status) || text.contains("keyspace=") || text.contains(&format!("\"{NAME}\"")) {
                 self.violation(format!("the port for monitoring of node{node} answers GET {path} with {called}"));

@@ -15,7 +15,7 @@ use super::{
     changes::{Users, put, remove},
 };
 use crate::cluster::{
-    Cluster, PATIENCE,
+    Cluster, TIMEOUT,
     call::{Call, elements, encoded},
     login::TOKEN,
 };
@@ -43,11 +43,11 @@ impl Users {
     /// Adds the user through `node`, and checks its requests on that node while its permissions change.
     pub(super) async fn audit_ranges(&self, node: usize) {
         let world = &self.world;
-        let set = |key| self.demand(TOKEN, node, Call::post("/set", json!({ "key": key, "value": "" })), 200);
-        self.demand(TOKEN, node, put(NAME, &account(OWN)), 200).await;
+        let set = |key| self.require(TOKEN, node, Call::post("/set", json!({ "key": key, "value": "" })), 200);
+        self.require(TOKEN, node, put(NAME, &account(OWN)), 200).await;
         set("follow/own/listed").await;
         for (prefix, status) in [("follow/", 403), ("follow/own/none/", 200)] {
-            self.demand(NAME, node, Call::post("/delete-range", json!({ "prefix": prefix })), status).await;
+            self.require(NAME, node, Call::post("/delete-range", json!({ "prefix": prefix })), status).await;
         }
         let call = Call::get("/watch?prefix=follow%2F&list=true");
         let changes = async {
@@ -57,10 +57,10 @@ impl Users {
             world.sleep(STEP).await;
             let loss =
                 if world.knobs().seed.is_multiple_of(2) { put(NAME, &account("follow/else/")) } else { remove(NAME) };
-            self.demand(TOKEN, node, loss, 200).await;
+            self.require(TOKEN, node, loss, 200).await;
             set("follow/own/after").await;
         };
-        let (called, ()) = join(self.send(NAME, node, &call, PATIENCE * 2), changes).await;
+        let (called, ()) = join(self.send(NAME, node, &call, TIMEOUT * 2), changes).await;
         world.record().count("watches that lost their rights", 1);
         if !is_right(&called.text()) {
             self.violation(format!("a watch must show {OWN} alone, and end with its right: node{node} sends {called}"));
@@ -75,13 +75,13 @@ impl Users {
     /// Scans the user's two prefixes with one row per page. A page then ends where a prefix does, and the scan must
     /// continue in the next prefix.
     async fn scan_two_prefixes(&self, node: usize) {
-        self.demand(TOKEN, node, put(NAME, &Account { read: vec![MORE], ..account(OWN) }), 200).await;
+        self.require(TOKEN, node, put(NAME, &Account { read: vec![MORE], ..account(OWN) }), 200).await;
         let is_reverse = node % 2 == 1;
         let position = if is_reverse { "reverse=true&end" } else { "start" };
         let (mut keys, mut start) = (Vec::new(), Some(String::new()));
         while let Some(from) = start.take().filter(|_| keys.len() <= READABLE.len()) {
             let call = Call::get(format!("/scan?prefix=follow%2F&limit=1&{position}={}", encoded(&from)));
-            let page = self.send(NAME, node, &call, PATIENCE).await.json();
+            let page = self.send(NAME, node, &call, TIMEOUT).await.json();
             keys.extend(elements(&page["rows"]).iter().map(|row| row["key"].clone()));
             start = page["next"].as_str().map(String::from);
         }
@@ -96,16 +96,16 @@ impl Users {
     /// Grants the user a prefix and revokes it again. Each change must end the user's watch, which is then resumed.
     async fn resume_with_other_rights(&self, node: usize) -> Result<(), String> {
         let (world, both) = (&self.world, Account { write: vec![OWN, MORE], ..account(OWN) });
-        self.demand(TOKEN, node, put(NAME, &account(OWN)), 200).await;
+        self.require(TOKEN, node, put(NAME, &account(OWN)), 200).await;
         let (mut position, mut call) = (Position::default(), Call::get("/watch?prefix=follow%2F&list=true"));
         for (may_read_more, next) in [(false, both), (true, account(OWN))] {
             let change = async {
                 world.sleep(STEP).await;
-                self.demand(TOKEN, node, put(NAME, &next), 200).await;
-                self.demand(TOKEN, node, Call::post("/set", json!({ "key": "follow/own/next", "value": "" })), 200)
+                self.require(TOKEN, node, put(NAME, &next), 200).await;
+                self.require(TOKEN, node, Call::post("/set", json!({ "key": "follow/own/next", "value": "" })), 200)
                     .await;
             };
-            let (called, ()) = join(self.send(NAME, node, &call, PATIENCE * 2), change).await;
+            let (called, ()) = join(self.send(NAME, node, &call, TIMEOUT * 2), change).await;
             let messages = messages(&called.text());
             messages.iter().try_for_each(|message| position.apply(message)).map_err(|why| why.to_string())?;
             let is_more = |one: &EventWithResumeToken| matches!(&one.event, Event::Put { key, .. } if key.starts_with(MORE.as_bytes()));
@@ -116,7 +116,7 @@ impl Users {
             call = Call::post("/watch", json!({ "token": position.token() }));
         }
         // The resume token still covers the prefix that the user has lost.
-        self.demand(NAME, node, call, 403).await;
+        self.require(NAME, node, call, 403).await;
         Ok(())
     }
 }

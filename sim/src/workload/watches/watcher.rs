@@ -144,7 +144,7 @@ impl Watcher {
                 }
                 self.read(watch, stream, leaves_at).await?
             }
-            Err(Error::Invalid(why)) if !world.lost_its_folder(watch.node) => return Err(why),
+            Err(Error::Invalid(why)) if !world.lost_its_data_dir(watch.node) => return Err(why),
             Err(error) => Some(error.to_string()),
         };
         match ended {
@@ -193,7 +193,7 @@ impl Watcher {
             match message.event {
                 Event::Error { code: Code::Slow, .. } if may_be_slow => return Ok(None),
                 Event::Error { code: Code::Slow, error } => return Err(format!("{error}, although it reads at once")),
-                Event::Error { code: Code::Forbidden, error } if !world.lost_its_folder(watch.node) => {
+                Event::Error { code: Code::Forbidden, error } if !world.lost_its_data_dir(watch.node) => {
                     return Err(error);
                 }
                 Event::Error { error, .. } => return Ok(Some(error)),
@@ -245,7 +245,7 @@ impl Watcher {
     /// Checks the events so far. Returns true if the run is over and the watch has received all its changes.
     async fn has_caught_up(&self, watch: &Watch) -> Result<bool, String> {
         let (world, due) = (&self.world, self.signals.due.get().copied());
-        let judged = watch.watched.judge(&world.model(), due.unwrap_or_default());
+        let judged = watch.watched.check(&world.model(), due.unwrap_or_default());
         let behind = match judged {
             Err(Wrong::Event(why)) => return Err(why),
             _ if due.is_none() => return Ok(false),

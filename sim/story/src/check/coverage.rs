@@ -23,8 +23,8 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    pub(crate) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
-        let Some((shard, kind)) = kind(fact) else { return };
+    pub(crate) fn on_event(&mut self, node: usize, at: Duration, event: &TraceEvent) {
+        let Some((shard, kind)) = kind(event) else { return };
         let last = self.last.entry(shard).or_insert([(0, node); IN_A_ROW]);
         last.rotate_left(1);
         last[IN_A_ROW - 1] = (kind, node);
@@ -41,8 +41,8 @@ impl Coverage {
 }
 
 /// Returns the shard of a trace event and a nonzero number for its kind, or `None` for routine events.
-fn kind(fact: &TraceEvent) -> Option<(ShardId, u8)> {
-    let (shard, kind) = match fact {
+fn kind(event: &TraceEvent) -> Option<(ShardId, u8)> {
+    let (shard, kind) = match event {
         TraceEvent::ReplicaOpened { shard, index: 0, .. } => (shard, 1),
         TraceEvent::ReplicaOpened { shard, .. } => (shard, 2),
         TraceEvent::VoteAboutToPersist { shard, .. } => (shard, 3),
@@ -74,10 +74,10 @@ mod tests {
 
     #[test]
     fn the_order_and_the_nodes_count() {
-        let reached = |facts: &[(usize, u64)]| {
+        let reached = |trace_events: &[(usize, u64)]| {
             let mut coverage = Coverage::default();
-            for (node, index) in facts {
-                coverage.fact(*node, Duration::from_secs(1), &opened(SHARD, 1 + *node as u64, *index, 0));
+            for (node, index) in trace_events {
+                coverage.on_event(*node, Duration::from_secs(1), &opened(SHARD, 1 + *node as u64, *index, 0));
             }
             coverage.take()
         };

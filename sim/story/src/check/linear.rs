@@ -10,7 +10,7 @@ use crate::{
 
 /// The verdict on a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Judgement {
+pub enum CheckResult {
     /// Every key has a linearization.
     Linearizable,
     /// Some key has no linearization. The finding has the shortest part of the history that shows it.
@@ -20,17 +20,21 @@ pub enum Judgement {
 }
 
 /// Checks whether `history` is linearizable.
-pub fn check(history: &[Event]) -> Judgement {
+pub fn check(history: &[Event]) -> CheckResult {
     let verdict = linear::check(history, Budget::default());
     let text = verdict.to_string();
     match &verdict {
-        Verdict::Linearizable { .. } => Judgement::Linearizable,
+        Verdict::Linearizable { .. } => CheckResult::Linearizable,
         Verdict::Violation { key, kind, shortest, .. } => {
             // Drop the prefix, because the violation already carries the name of its invariant.
             let message = text.strip_prefix("not linearizable: ").unwrap_or(&text).trim_end();
-            Judgement::Violated(Finding { kind: Some(kind), message: cut(message, key), operations: shortest.clone() })
+            CheckResult::Violated(Finding {
+                kind: Some(kind),
+                message: cut(message, key),
+                operations: shortest.clone(),
+            })
         }
-        Verdict::Undecided { key, .. } => Judgement::Undecided(cut(&text, key)),
+        Verdict::Undecided { key, .. } => CheckResult::Undecided(cut(&text, key)),
     }
 }
 

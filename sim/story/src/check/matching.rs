@@ -40,7 +40,7 @@ impl StoredLogs {
     }
 
     /// Returns a message for each pair of logs that contradict each other.
-    pub fn judge(&self) -> Vec<String> {
+    pub fn check(&self) -> Vec<String> {
         let mut found = Vec::new();
         for (shard, logs) in &self.0 {
             let logs: Vec<_> = logs.iter().collect();

@@ -22,10 +22,10 @@ impl Triggers {
     }
 
     /// Wakes the faults that wait for the moment of `fact`. `model` must not include `fact` yet.
-    pub(super) fn fact(&self, node: usize, fact: &TraceEvent, model: &ClusterModel) {
-        let Some(now) = Moment::of(fact, |shard| model.shards.newest(shard)) else { return };
+    pub(super) fn on_event(&self, node: usize, event: &TraceEvent, model: &ClusterModel) {
+        let Some(now) = Moment::of(event, |shard| model.shards.newest(shard)) else { return };
         self.wake(now, node);
-        if let (Moment::ReceivingMore, TraceEvent::ChunkStaged { shard, .. }) = (now, fact)
+        if let (Moment::ReceivingMore, TraceEvent::ChunkStaged { shard, .. }) = (now, event)
             && !model.shards.is_absorbed(*shard)
             && let Some(sender) = model.terms.highest().get(shard)
         {
@@ -102,8 +102,8 @@ pub enum Moment {
 impl Moment {
     /// Returns the moment that `fact` marks, if any. A change of a shard counts when the first replica applies it.
     /// `newest` returns the descriptor of a shard before this event.
-    fn of<'a>(fact: &TraceEvent, newest: impl Fn(ShardId) -> Option<&'a Shard>) -> Option<Moment> {
-        match fact {
+    fn of<'a>(event: &TraceEvent, newest: impl Fn(ShardId) -> Option<&'a Shard>) -> Option<Moment> {
+        match event {
             TraceEvent::SplitProposed { .. } => Some(Moment::Proposed),
             TraceEvent::ChunkStaged { chunk: 0, .. } => Some(Moment::Receiving),
             TraceEvent::ChunkStaged { .. } => Some(Moment::ReceivingMore),

@@ -84,20 +84,21 @@ impl Observer {
     }
 
     /// Checks and records a trace event that `node` reports at `at`.
-    pub fn fact(&self, node: usize, at: Duration, fact: &TraceEvent) {
+    pub fn on_event(&self, node: usize, at: Duration, event: &TraceEvent) {
         let mut checks = self.checks();
         let mut model = self.model_mut();
         if !self.0.is_copy {
-            self.reporter().fact(node, at, fact);
+            self.reporter().on_event(node, at, event);
         }
         let (before, past) = (std::mem::replace(&mut *lock(&self.0.last_seen), at), model.intents.past);
         if at > before {
             checks.valid_in(past, |check| self.report(past, before, check.time_passes()));
         }
-        self.triggers().fact(node, fact, &model);
-        checks.valid_in(past, |check| self.report(past, at, check.fact(Seen { node, at, fact, model: &model })));
-        model.fact(node, at, fact);
-        checks.valid_in(past, |check| self.report(past, at, check.after_fact(Seen { node, at, fact, model: &model })));
+        self.triggers().on_event(node, event, &model);
+        checks.valid_in(past, |check| self.report(past, at, check.on_event(Seen { node, at, event, model: &model })));
+        model.on_event(node, at, event);
+        checks
+            .valid_in(past, |check| self.report(past, at, check.after_event(Seen { node, at, event, model: &model })));
     }
 
     /// Checks and records a trace event that reports which rows `node` read or dropped.
@@ -130,7 +131,7 @@ impl Observer {
     }
 
     /// Starts the leak check: from now on, each of `nodes` must report once that it has no pending work.
-    pub fn ask_for_leaks(&self, nodes: &[usize]) {
+    pub fn request_leak_check(&self, nodes: &[usize]) {
         self.checks().idle.ask(nodes);
     }
 
@@ -164,9 +165,9 @@ impl Observer {
 
     /// Records that `node` has lost its data directory, or was reverted to an old copy. What was known about its disk
     /// is forgotten.
-    pub fn lost_folder(&self, node: usize) {
-        self.checks().each(|check| check.lost_folder(node));
-        self.model_mut().lost_folder(node);
+    pub fn lost_data_dir(&self, node: usize) {
+        self.checks().each(|check| check.lost_data_dir(node));
+        self.model_mut().lost_data_dir(node);
     }
 
     /// Records that all voters of `shard` have lost their data directories, so that it restarts as a new Raft group.

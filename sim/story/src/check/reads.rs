@@ -117,7 +117,7 @@ impl Requests {
 
     /// Returns a violation for each request that the model cannot explain, in order of time. The keys in `unknown` are
     /// not checked.
-    pub fn judge(&self, cluster: &ClusterModel, unknown: &KeyRange) -> Vec<Violation> {
+    pub fn check(&self, cluster: &ClusterModel, unknown: &KeyRange) -> Vec<Violation> {
         let mut model = Model { cluster, unknown, ordered: BTreeMap::new() };
         let mut wrong = Vec::new();
         // If the cluster was restored from snapshots, the client history starts earlier than the model. Skip that part.
@@ -247,23 +247,23 @@ mod tests {
     }
 
     /// `a` is 1 from second 10 on, 2 from 30 on, and deleted at 50. `b` is 1 from 20 on, and 1 again from 40 on.
-    fn judge(requests: Requests) -> Option<String> {
+    fn check(requests: Requests) -> Option<String> {
         let mut model = ClusterModel::default();
         let writes = [("a", Some("1")), ("b", Some("1")), ("a", Some("2")), ("b", Some("1")), ("a", None)];
         for (index, (key, value)) in (1..).zip(writes) {
             let row = |version| TracedRowSummary { version, ..NO_ROW };
             let write = change(WRITE, 0, row(Some(0)), row(value.map(|_| index)));
             let value_hash = value.map(|value| xxh3_64(value.as_bytes()));
-            let fact = changed(SHARD, 1, index, RowChange { key: key.into(), value_hash, ..write });
-            model.fact(0, secs(10 * index), &fact);
+            let event = changed(SHARD, 1, index, RowChange { key: key.into(), value_hash, ..write });
+            model.on_event(0, secs(10 * index), &event);
         }
-        requests.judge(&model, &KeyRange::of_key(b"unknown")).pop().map(|violation| violation.message)
+        requests.check(&model, &KeyRange::of_key(b"unknown")).pop().map(|violation| violation.message)
     }
 
     fn read(from: u64, until: u64, is_one_moment: bool, rows: &[(&str, &str)]) -> Option<String> {
         let mut read = Read { is_one_moment, ..Read::new("a scan".into(), secs(from)..=secs(until), KeyRange::all()) };
         rows.iter().for_each(|(key, value)| read.found(key.as_bytes(), value.as_bytes()));
-        judge(Requests { reads: vec![read], ..Requests::default() })
+        check(Requests { reads: vec![read], ..Requests::default() })
     }
 
     #[test]
@@ -281,7 +281,7 @@ mod tests {
         let read = |has_ttl| {
             let mut read = Read::new("an event".into(), secs(11)..=secs(12), KeyRange::of_key(b"a"));
             read.found_with_ttl(b"a", b"1", Some(has_ttl));
-            judge(Requests { reads: vec![read], ..Requests::default() })
+            check(Requests { reads: vec![read], ..Requests::default() })
         };
         assert_eq!(read(false), None);
         assert!(read(true).unwrap().contains("it shows a TTL"));
@@ -297,7 +297,7 @@ mod tests {
     fn a_write_is_applied_as_often_as_its_outcome_allows() {
         let write = |key: &str, value: &str, outcome| {
             let writes = vec![Write::new(key.as_bytes(), value.as_bytes(), outcome, secs(60))];
-            judge(Requests { writes, ..Requests::default() }).unwrap_or_default()
+            check(Requests { writes, ..Requests::default() }).unwrap_or_default()
         };
         assert_eq!([write("a", "2", Outcome::Done), write("a", "3", Outcome::Unknown)], ["", ""]);
         assert!(write("a", "3", Outcome::Done).contains("never applied"));

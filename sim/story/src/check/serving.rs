@@ -33,33 +33,33 @@ pub fn check<'a>(
 ) -> Result<Vec<Finding>, HistoryError> {
     let operations = operations(history)?;
     let mut missing = Vec::new();
-    for demand in demands {
-        let asked: Vec<_> = operations.iter().filter(|operation| is_asked_within(operation, demand)).collect();
+    for require in demands {
+        let asked: Vec<_> = operations.iter().filter(|operation| is_asked_within(operation, require)).collect();
         for (key, reads) in keys.clone().flat_map(|key| [(key.clone(), true), (key, false)]) {
             let tries: Vec<_> =
                 asked.iter().filter(|asked| asked.key == key && (asked.f == Function::Get) == reads).collect();
-            if !tries.iter().any(|asked| is_done_within(asked, demand)) {
+            if !tries.iter().any(|asked| is_done_within(asked, require)) {
                 let last = tries.into_iter().rev().take(TRIES_MAX).rev();
                 let operations = last.map(|asked| Operation::clone(asked)).collect();
-                missing.push(Finding { kind: None, message: not_served(&key, reads, demand), operations });
+                missing.push(Finding { kind: None, message: not_served(&key, reads, require), operations });
             }
         }
     }
     Ok(missing)
 }
 
-fn not_served(key: &str, reads: bool, demand: &Serving) -> String {
-    let (what, from, until) = (if reads { "read" } else { "written" }, demand.from, demand.until);
+fn not_served(key: &str, reads: bool, require: &Serving) -> String {
+    let (what, from, until) = (if reads { "read" } else { "written" }, require.from, require.until);
     format!("key {} was not {what} between {} and {}", show::text(key), show::time(from), show::time(until))
 }
 
-fn is_asked_within(operation: &Operation, demand: &Serving) -> bool {
-    (demand.from..demand.until).contains(&Duration::from_nanos(operation.invoke_time))
+fn is_asked_within(operation: &Operation, require: &Serving) -> bool {
+    (require.from..require.until).contains(&Duration::from_nanos(operation.invoke_time))
 }
 
-fn is_done_within(operation: &Operation, demand: &Serving) -> bool {
+fn is_done_within(operation: &Operation, require: &Serving) -> bool {
     operation.outcome == Outcome::Done
-        && operation.return_time.is_some_and(|at| Duration::from_nanos(at) <= demand.until)
+        && operation.return_time.is_some_and(|at| Duration::from_nanos(at) <= require.until)
 }
 
 #[cfg(test)]
@@ -80,8 +80,8 @@ mod tests {
         };
         let history = [event(EventType::Invoke, 2_000_000_000), event(EventType::Ok, 3_000_000_000)];
         let described = |from, until| {
-            let demand = Serving { from: Duration::from_secs(from), until: Duration::from_secs(until) };
-            check(&history, ["k".to_owned()].into_iter(), [&demand]).unwrap().len()
+            let require = Serving { from: Duration::from_secs(from), until: Duration::from_secs(until) };
+            check(&history, ["k".to_owned()].into_iter(), [&require]).unwrap().len()
         };
         assert_eq!(described(1, 4), 1, "it is not written");
         assert_eq!(described(1, 2), 2, "nor read, where the answer comes later");

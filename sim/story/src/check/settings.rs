@@ -79,7 +79,7 @@ impl Settings {
     }
 
     /// Checks the body of `GET /config`, which must reflect every change that was acknowledged by `at`.
-    pub fn judge_shown(&self, body: &str, at: Duration) -> Result<(), String> {
+    pub fn check_shown(&self, body: &str, at: Duration) -> Result<(), String> {
         let shown = shown(body)?;
         self.0.iter().try_for_each(|(key, register)| match shown.get(key) {
             Some(value) if register.since(at).any(|possible| possible == value) => Ok(()),

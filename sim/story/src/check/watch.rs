@@ -79,7 +79,7 @@ struct Follower<'a> {
 
 impl Watched {
     /// Checks the events of the watch. It must have received every change that was applied before `due`.
-    pub fn judge(&self, ClusterModel { rows, histories, .. }: &ClusterModel, due: Duration) -> Result<(), Wrong> {
+    pub fn check(&self, ClusterModel { rows, histories, .. }: &ClusterModel, due: Duration) -> Result<(), Wrong> {
         // Collect the indexes of each key's events, and of the events that may affect any key.
         let mut of_keys: BTreeMap<_, Vec<usize>> =
             rows.changed_keys(&self.range).map(|key| (key, Vec::new())).collect();
@@ -219,14 +219,14 @@ mod tests {
 
     /// Checks `heard` against a key with a put, a put, a delete and a put in seconds 1 to 4. The watch is requested
     /// after the first change, and begins before the third. Its events arrive in second 9.
-    fn judge(lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
-        judge_after_loss(8, lists, heard)
+    fn check(lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
+        check_after_loss(8, lists, heard)
     }
 
-    /// As `judge`, and a replica loses its history in the given `second`.
-    fn judge_after_loss(second: u64, lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
+    /// As `check`, and a replica loses its history in the given `second`.
+    fn check_after_loss(second: u64, lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
         let (at, mut histories, places) = (Duration::from_secs, Histories::default(), Vec::from_iter(0..heard.len()));
-        histories.fact(0, at(second), &TraceEvent::RecoveryForced { range: KeyRange::all(), epoch: Epoch::FIRST });
+        histories.on_event(0, at(second), &TraceEvent::RecoveryForced { range: KeyRange::all(), epoch: Epoch::FIRST });
         let applied = |(second, change)| Applied::new(change, at(second), Epoch::FIRST);
         let changes: Vec<_> = (1..).zip([Put(1), Put(2), Delete, Put(4)]).map(applied).collect();
         let heard = heard.iter().map(|heard| (at(9), heard.clone())).collect();
@@ -241,8 +241,8 @@ mod tests {
 
     #[test]
     fn each_change_after_the_beginning_comes_once_and_in_order() {
-        assert_eq!(judge(false, &events(&[Put(2), Delete, Put(4)])), Ok(()));
-        assert_eq!(judge(false, &events(&[Delete, Put(4)])), Ok(()));
+        assert_eq!(check(false, &events(&[Put(2), Delete, Put(4)])), Ok(()));
+        assert_eq!(check(false, &events(&[Delete, Put(4)])), Ok(()));
         let wrong: [&[Change]; 5] = [
             &[Put(1), Put(2), Delete, Put(4)],
             &[Put(4)],
@@ -251,22 +251,22 @@ mod tests {
             &[Expire, Put(4)],
         ];
         for changes in wrong {
-            assert_matches!(judge(false, &events(changes)), Err(Wrong::Event(_)), "{changes:?}");
+            assert_matches!(check(false, &events(changes)), Err(Wrong::Event(_)), "{changes:?}");
         }
-        assert_matches!(judge(false, &events(&[Put(2), Delete])), Err(Wrong::Behind(_)));
+        assert_matches!(check(false, &events(&[Put(2), Delete])), Err(Wrong::Behind(_)));
     }
 
     #[test]
     fn a_list_and_a_read_again_are_beginnings() {
         let row = |version| vec![Heard::Row("k".into(), version), Heard::Listed];
-        assert_eq!(judge(true, &[row(2), events(&[Delete, Put(4)])].concat()), Ok(()));
-        assert_eq!(judge(true, &[events(&[Put(4)]), vec![Heard::Listed]].concat()), Ok(()));
-        assert!(judge(true, &[row(1), events(&[Delete, Put(4)])].concat()).is_err(), "a gap after the list");
+        assert_eq!(check(true, &[row(2), events(&[Delete, Put(4)])].concat()), Ok(()));
+        assert_eq!(check(true, &[events(&[Put(4)]), vec![Heard::Listed]].concat()), Ok(()));
+        assert!(check(true, &[row(1), events(&[Delete, Put(4)])].concat()).is_err(), "a gap after the list");
         let again = vec![Heard::ReadAgain(KeyRange::all())];
-        assert_eq!(judge(true, &[row(1), again.clone(), row(4)].concat()), Ok(()));
-        assert!(judge(true, &[row(4), again.clone(), row(2)].concat()).is_err(), "the second list is older");
-        assert_eq!(judge(false, &[events(&[Put(2)]), again.clone()].concat()), Ok(()));
+        assert_eq!(check(true, &[row(1), again.clone(), row(4)].concat()), Ok(()));
+        assert!(check(true, &[row(4), again.clone(), row(2)].concat()).is_err(), "the second list is older");
+        assert_eq!(check(false, &[events(&[Put(2)]), again.clone()].concat()), Ok(()));
         let needless = [events(&[Put(2), Delete, Put(4)]), again].concat();
-        assert!(judge_after_loss(3, false, &needless).is_err(), "the watch was past the loss");
+        assert!(check_after_loss(3, false, &needless).is_err(), "the watch was past the loss");
     }
 }

@@ -15,7 +15,7 @@ use crate::{
     check::{
         Invariant, Observer, Violation,
         coverage::Coverage,
-        linear::{self, Judgement},
+        linear::{self, CheckResult},
         matching::StoredLogs,
     },
     show,
@@ -45,10 +45,10 @@ impl Cluster {
         result
     }
 
-    pub(super) fn observe(&self, id: u64, fact: &TraceEvent) {
+    pub(super) fn observe(&self, id: u64, event: &TraceEvent) {
         if let Some(Checks { observer, coverage }) = &self.checks {
-            observer.fact(id as usize, self.now(), fact);
-            coverage.borrow_mut().fact(id as usize, self.now(), fact);
+            observer.on_event(id as usize, self.now(), event);
+            coverage.borrow_mut().on_event(id as usize, self.now(), event);
         }
     }
 
@@ -106,7 +106,7 @@ impl Cluster {
                 Err(error) => self.violation(Invariant::Applied, format!("store {id} cannot be read: {error}")),
             }
         }
-        logs.judge().into_iter().for_each(|why| self.violation(Invariant::LogMatching, why));
+        logs.check().into_iter().for_each(|why| self.violation(Invariant::LogMatching, why));
     }
 
     /// Ends the story, and checks its responses and its disks.
@@ -116,11 +116,11 @@ impl Cluster {
             let (history, contradiction) =
                 answers::history(self.requests.all.iter().chain(&self.requests.snapshots.scans));
             match linear::check(&history) {
-                Judgement::Linearizable => {}
-                Judgement::Violated(finding) => {
+                CheckResult::Linearizable => {}
+                CheckResult::Violated(finding) => {
                     observer.reporter().finding(Invariant::Linearizable, self.now(), finding)
                 }
-                Judgement::Undecided(_) => verdict.is_undecided = true,
+                CheckResult::Undecided(_) => verdict.is_undecided = true,
             }
             contradiction.into_iter().for_each(|why| self.violation(Invariant::Linearizable, why));
             self.check_watches(Duration::ZERO);

@@ -61,15 +61,15 @@ mod tests {
 
     const STORY: &str = "# Two stores.\nstores 2\n\nshard 1 2\n  | 1 opened at 5\n  | 2 opened at 5\n";
 
-    fn judge(file: &str) -> String {
+    fn check(file: &str) -> String {
         difference(file, &run(file).0)
     }
 
     #[test]
     fn a_story_fails_with_another_output() {
         assert_eq!(run(STORY).0, STORY);
-        assert_eq!(judge(STORY), "");
-        let wrong = judge(&STORY.replace("2 opened at 5", "2 opened at 4"));
+        assert_eq!(check(STORY), "");
+        let wrong = check(&STORY.replace("2 opened at 5", "2 opened at 4"));
         assert_eq!(wrong, "line 4:\n  shard 1 2\n    | 1 opened at 5\n-   | 2 opened at 4\n+   | 2 opened at 5\n");
     }
 

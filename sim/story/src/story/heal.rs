@@ -33,12 +33,12 @@ impl Cluster {
     pub(super) fn heal(&mut self) {
         let observer = self.checks.as_ref().expect("`heal` needs `check`").observer.clone();
         self.end_faults();
-        observer.ask_for_leaks(&self.stores().iter().map(|id| *id as usize).collect::<Vec<_>>());
+        observer.request_leak_check(&self.stores().iter().map(|id| *id as usize).collect::<Vec<_>>());
         // The stores of a story make no RPCs, so report that none are pending.
         self.stores().iter().for_each(|id| {
             self.observe(*id, &TraceEvent::PendingWorkCounts { component: NodeComponent::Rpcs, counts: vec![] })
         });
-        self.demand(|cluster| cluster.unfinished(&observer));
+        self.require(|cluster| cluster.unfinished(&observer));
         let written = self.requests.all.iter().filter(|request| !request.op.is_read());
         let keys: BTreeSet<_> = written.map(|request| Bytes::copy_from_slice(request.op.key())).collect();
         keys.iter().for_each(|key| self.read_everywhere(key));
@@ -46,7 +46,7 @@ impl Cluster {
         for key in self.first_keys() {
             self.serve(&Op::set(key, "healed".into()));
         }
-        self.demand(|cluster| cluster.unfinished(&observer).or_else(|| cluster.leftovers()));
+        self.require(|cluster| cluster.unfinished(&observer).or_else(|| cluster.leftovers()));
     }
 
     /// Lets all write ids expire, because a row is rewritten when it forgets them. That is safe, since no retry is in
@@ -68,7 +68,7 @@ impl Cluster {
 
     fn end_faults(&mut self) {
         self.network.heal();
-        self.requests.router = Router::Asked;
+        self.requests.router = Router::SentRequest;
         self.lapse_pauses();
         for id in self.stores() {
             self.node(id).is_paused = false;
@@ -84,7 +84,7 @@ impl Cluster {
     }
 
     /// Runs ticks until `unmet` returns `None`. Reports a violation if that takes too long.
-    fn demand(&mut self, mut unmet: impl FnMut(&mut Cluster) -> Option<String>) {
+    fn require(&mut self, mut unmet: impl FnMut(&mut Cluster) -> Option<String>) {
         for tick in 0..=TICKS_MAX {
             let Some(why) = unmet(self).filter(|_| !self.is_violated()) else { return };
             if tick == TICKS_MAX {
@@ -137,7 +137,7 @@ impl Cluster {
     /// Sends `op` to the leader until it succeeds, and returns the result.
     fn serve(&mut self, op: &Op) -> Option<OpResult> {
         let mut done = None;
-        self.demand(|cluster| {
+        self.require(|cluster| {
             // A merge that was still being prepared may freeze the shard now.
             cluster.go_on_with_merges();
             let key = op.key().escape_ascii();

@@ -33,7 +33,7 @@ pub(super) enum Router {
     /// The routes of that store.
     Store(u64),
     /// The routes of the store that receives the request.
-    Asked,
+    SentRequest,
     /// The routes that a store once had.
     Remembered(Vec<ShardRoute>),
 }
@@ -85,7 +85,7 @@ impl Cluster {
     /// Executes a command that sends a request. Returns false for any other.
     pub(super) fn request(&mut self, words: &Words) -> bool {
         match words.word(0) {
-            "learn" => self.requests.router = words.optional(1).map_or(Router::Asked, Router::Store),
+            "learn" => self.requests.router = words.optional(1).map_or(Router::SentRequest, Router::Store),
             "remember" => self.requests.router = Router::Remembered(self.store(words.number(1)).status().routes),
             "page" => self.request_next_page(words.number(1)),
             "txn" => self.send_request(words.number(1), txn::op(words, &self.requests.all)),
@@ -185,7 +185,7 @@ impl Cluster {
     }
 
     /// Returns whether store `id` still owes the response to a request.
-    pub fn owes_answer(&self, id: u64) -> bool {
+    pub fn owes_response(&self, id: u64) -> bool {
         self.requests.all.iter().any(|request| request.store == id && request.is_open)
     }
 
@@ -205,7 +205,7 @@ impl Cluster {
         let route = match &self.requests.router {
             Router::First => None,
             Router::Store(router) => self.route(*router, op.key()),
-            Router::Asked => self.route(id, op.key()),
+            Router::SentRequest => self.route(id, op.key()),
             Router::Remembered(routes) => routes.iter().find(|route| route.shard.range.contains(op.key())).cloned(),
         };
         let (shard, epoch) = route.map_or((first, Epoch::FIRST), |route| (route.shard.id, route.shard.epoch));

@@ -124,8 +124,8 @@ impl Cluster {
         ready
             .trace_events
             .iter()
-            .filter(|fact| fact.is_visible_before_batch_commit())
-            .for_each(|fact| self.observe(id, fact));
+            .filter(|event| event.is_visible_before_batch_commit())
+            .for_each(|event| self.observe(id, event));
         ready.send_before_commit.into_iter().for_each(|send| self.dispatch(id, send));
     }
 
@@ -200,13 +200,13 @@ impl Cluster {
             self.check_orphaned_rows(id, &before, &ready.trace_events);
         }
         // New entries count as durable only if their batch was synced, whatever the store believes.
-        for fact in ready
+        for event in ready
             .trace_events
             .iter()
-            .filter(|fact| is_synced || !matches!(fact, TraceEvent::LogPersisted { is_new: true, .. }))
+            .filter(|event| is_synced || !matches!(event, TraceEvent::LogPersisted { is_new: true, .. }))
         {
-            self.write_lines(|| words::of_fact(id, fact));
-            self.observe(id, fact);
+            self.write_lines(|| words::of_event(id, event));
+            self.observe(id, event);
         }
         for send in ready.send_before_commit.into_iter().chain(ready.send_after_commit).chain(released) {
             self.dispatch(id, send);

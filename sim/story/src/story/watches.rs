@@ -119,7 +119,7 @@ impl Cluster {
         let Some(checks) = &self.checks else { return Vec::new() };
         let mut behind = Vec::new();
         for (key, watch) in &self.requests.watches.0 {
-            match watch.watched.judge(&checks.observer.model(), due) {
+            match watch.watched.check(&checks.observer.model(), due) {
                 Ok(()) => {}
                 Err(Wrong::Event(why)) => self.violation(Invariant::Watch, why),
                 Err(Wrong::Behind(why)) => behind.push((key.clone(), why)),

@@ -79,8 +79,8 @@ fn describe(message: &RaftMessage) -> String {
 }
 
 /// Returns the output line for a trace event of store `id`, if stories show that kind of event.
-pub(super) fn of_fact(id: u64, fact: &TraceEvent) -> Option<String> {
-    Some(match fact {
+pub(super) fn of_event(id: u64, event: &TraceEvent) -> Option<String> {
+    Some(match event {
         TraceEvent::ReplicaOpened { index, .. } => format!("{id} opened at {index}"),
         TraceEvent::BecameLeader { term, .. } => format!("{id} leads term {term}"),
         TraceEvent::EntryApplied { index, term, .. } => format!("{id} applied {index} of term {term}"),

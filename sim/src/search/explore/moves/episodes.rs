@@ -102,7 +102,7 @@ impl Player {
                 self.request()
             }
             if self.rng.chance(0.5) {
-                self.delay_rare_answer(store);
+                self.delay_rare_response(store);
             } else {
                 command!(self, "deliver {}", self.rng.below(5));
             }
@@ -115,7 +115,7 @@ impl Player {
     }
 
     /// Delivers messages until a rare one is in flight to `store`, and delays that one.
-    fn delay_rare_answer(&mut self, store: u64) {
+    fn delay_rare_response(&mut self, store: u64) {
         let rare = rare_kinds();
         for _ in 0..5 {
             let mut moving = self.cluster().moving();

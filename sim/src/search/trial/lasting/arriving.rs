@@ -8,7 +8,7 @@ use madsim::time::sleep;
 use super::{
     Failure,
     damage::COLD_VALUES,
-    last_copy::demand_whole,
+    last_copy::require_recovery,
     load::{Load, VALUE_BYTES},
     recovery::GRACE,
 };
@@ -52,11 +52,11 @@ pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Failure> {
     world.intend(|intents| intents.damage.arriving = Some(node));
     world.rot(node, place().ok_or((Invariant::Recovery, format!("node{node} gets no new replica of {shard}")))?);
     // This lookup reads only rows that replicas own, so it finds nothing while the snapshot is still arriving.
-    let is_arriving = verification::damaged_value(world).is_none();
+    let is_arriving = verification::corrupt_value(world).is_none();
     world.record().count("values damaged in an arriving snapshot", is_arriving.into());
-    demand_whole(world).await?;
+    require_recovery(world).await?;
     world.net().set_bandwidth(node, None);
-    match verification::damaged_value(world) {
+    match verification::corrupt_value(world) {
         Some((node, key)) => {
             Err((Invariant::Recovery, format!("a verification passes while {key} arrives damaged on node{node}")))
         }

@@ -103,7 +103,7 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
         });
         supervisors.push((node, arm, restart_after_power_cut(world, node)));
         if node == first && all - count == all / 2 {
-            demand_stay(world, node).await?;
+            require_stay(world, node).await?;
         }
     }
     let limit = HEALS_WITHIN * 2 * count as u32;
@@ -125,7 +125,7 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
 
 /// Checks that the corrupt `node` does not crash-loop while the majority needs it, because the other corrupt nodes are
 /// still down. Once it has hit the corrupt page, no request may make it read that page again.
-async fn demand_stay(world: &World, node: usize) -> Result<(), Failure> {
+async fn require_stay(world: &World, node: usize) -> Result<(), Failure> {
     sleep(GRACE).await;
     let before = world.incarnation(node);
     sleep(GRACE * 2).await;
@@ -172,7 +172,7 @@ pub(super) async fn rewrite(load: &Load, node: usize) -> Result<(), Failure> {
     let place = disk.find(STORE, key(0).as_bytes()).ok_or((Invariant::Recovery, "it has flushed no key".into()))?;
     let bytes = || disk.content(STORE)?.get(place.start as usize..place.end as usize).map(<[u8]>::to_vec);
     disk.fill_up(world.knobs().disk_reserve() / 4 * 3);
-    world.spoil_running(node, STORE, place.clone());
+    world.corrupt_running(node, STORE, place.clone());
     let wrong = bytes();
     if load.verify(GRACE).await.is_ok() && bytes() == wrong {
         return Err((Invariant::Recovery, "a verification passes while the disk still has that page".into()));

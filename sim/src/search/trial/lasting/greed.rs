@@ -9,7 +9,7 @@ use madsim::time::sleep;
 use super::{
     Failure,
     load::{Load, Sample},
-    service::{demand_all_done, demand_latency},
+    service::{require_all_done, require_latency},
 };
 use crate::{check::Invariant, cluster::call::Call};
 
@@ -22,13 +22,13 @@ const FEW: usize = 4;
 const MEASURED: Duration = Duration::from_secs(4);
 const WRITE_INTERVAL: Duration = Duration::from_millis(40);
 
-pub(super) async fn demand_fairness(load: &Load, clients: usize) -> Result<(), Failure> {
+pub(super) async fn require_fairness(load: &Load, clients: usize) -> Result<(), Failure> {
     let world = &load.world;
     let filled = load.steady((0..KEYS).map(|number| load.put(number, VALUE_BYTES)), Duration::from_millis(2)).await;
-    demand_all_done(&filled, "before that")?;
+    require_all_done(&filled, "before that")?;
     (0..world.knobs().nodes).for_each(|node| world.cpu(node).set_slowdown(CPU_SLOWDOWN));
     let usual = write_beside(load, FEW).await?;
-    demand_latency(&write_beside(load, clients).await?, &usual, &format!("compared with {FEW} of them"))
+    require_latency(&write_beside(load, clients).await?, &usual, &format!("compared with {FEW} of them"))
 }
 
 /// Measures small writes while `clients` clients scan. Scans may be rejected, but at least one must be served.
@@ -49,5 +49,5 @@ async fn write_beside(load: &Load, clients: usize) -> Result<Vec<Sample>, Failur
     if clients > 0 && served.iter().sum::<u64>() == 0 {
         return Err((Invariant::Service, format!("none of {clients} clients gets its list")));
     }
-    demand_all_done(&writes, &format!("beside {clients} of them")).map(|()| writes)
+    require_all_done(&writes, &format!("beside {clients} of them")).map(|()| writes)
 }

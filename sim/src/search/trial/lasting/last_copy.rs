@@ -62,9 +62,9 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
             corrupt_page(load, keeper, number).await;
             world.restart(keeper);
         }
-        Keeper::SetAside => outlast_damage(load, keeper, number).await?,
+        Keeper::SetAside => outlast_corruption(load, keeper, number).await?,
     }
-    demand_whole(world).await?;
+    require_recovery(world).await?;
     load.read_everywhere([number]).await
 }
 
@@ -80,7 +80,7 @@ async fn insist_on_deletion(load: &Load, number: u64, node: usize) {
 
 /// Checks that `keeper` retains its quarantined files while the other copies are corrupt: the value `number` on all
 /// other nodes, and one more value on each of them.
-async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), Failure> {
+async fn outlast_corruption(load: &Load, keeper: usize, number: u64) -> Result<(), Failure> {
     let world = &load.world;
     let others: Vec<_> = (0..world.knobs().nodes).filter(|node| *node != keeper).collect();
     let has_files_aside = || world.disk(keeper).has_file(QUARANTINED_VALUES);
@@ -90,7 +90,7 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), F
     tokio::select! {
         biased;
         _ = wait_until(world, Duration::MAX, POLL_INTERVAL, has_files_aside) => {}
-        whole = demand_whole(world) => {
+        whole = require_recovery(world) => {
             world.record().skip("set-aside", "the page was rewritten or freed before it was read");
             return whole;
         }
@@ -113,7 +113,7 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), F
         }
         sleep(POLL_INTERVAL).await;
     }
-    match verification::damaged_value(world) {
+    match verification::corrupt_value(world) {
         Some((node, key)) => Err((
             Invariant::Durable,
             format!("node{keeper} removes its old files while {key} is damaged on node{node}"),
@@ -139,7 +139,7 @@ pub(super) async fn scrub(load: &Load, node: usize) -> Result<(), Failure> {
         let place = |number| load.place(node, number);
         (0..world.knobs().keys as u64).filter_map(place).for_each(|place| world.rot(node, place));
         let unrepaired = |(node, key)| Err(format!("no scrub repairs {key} on node{node}"));
-        if !probe::eventually(world, async || verification::damaged_value(world).map_or(Ok(()), unrepaired)).await {
+        if !probe::eventually(world, async || verification::corrupt_value(world).map_or(Ok(()), unrepaired)).await {
             return Ok(());
         }
     }
@@ -179,8 +179,8 @@ async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(),
     if is_rebuilt.await { load.read_everywhere([number]).await } else { Ok(()) }
 }
 
-pub(super) async fn demand_whole(world: &World) -> Result<(), Failure> {
+pub(super) async fn require_recovery(world: &World) -> Result<(), Failure> {
     let broken = |why| (Invariant::Recovery, why);
-    verification::wait_until_sound(world, World::SETTLES_WITHIN).await.map_err(broken)?;
+    verification::wait_until_verified(world, World::SETTLES_WITHIN).await.map_err(broken)?;
     probe::wait_until_fully_replicated(world, world.now() + World::SETTLES_WITHIN).await.map(drop).map_err(broken)
 }

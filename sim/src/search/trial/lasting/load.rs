@@ -139,13 +139,13 @@ impl Load {
     /// Reads each of these long values through each node, and fails at the first response that lacks the value.
     pub async fn read_everywhere(&self, numbers: impl IntoIterator<Item = u64>) -> Result<(), Failure> {
         for number in numbers {
-            self.demand_value(number, Some(&Self::value(number, VALUE_BYTES))).await?;
+            self.require_value(number, Some(&Self::value(number, VALUE_BYTES))).await?;
         }
         Ok(())
     }
 
     /// Checks without retrying that each node returns `value` for this key, or reports it missing if `value` is `None`.
-    pub async fn demand_value(&self, number: u64, value: Option<&str>) -> Result<(), Failure> {
+    pub async fn require_value(&self, number: u64, value: Option<&str>) -> Result<(), Failure> {
         let (world, call) = (&self.world, self.get(number));
         for node in 0..world.knobs().nodes {
             let called = call.to(world, node).await;
@@ -162,7 +162,7 @@ impl Load {
 
     /// Repeats verification until it finds no corruption, for at most `limit`.
     pub async fn verify(&self, limit: Duration) -> Result<(), Failure> {
-        verification::wait_until_sound(&self.world, limit).await.map_err(|why| (Invariant::Recovery, why))
+        verification::wait_until_verified(&self.world, limit).await.map_err(|why| (Invariant::Recovery, why))
     }
 
     /// Sends one request every `interval`, without waiting for earlier responses.

@@ -43,18 +43,18 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
     let others = || (from..COLD_VALUES).step_by(31).filter(|number| !lost.contains(number));
     lost.into_iter().try_for_each(|number| destroy(world, number, nodes(world)))?;
 
-    demand_named(load, read).await?;
+    require_named(load, read).await?;
     load.read_everywhere(others()).await?;
     // If shards split by themselves, one may already begin at that key.
     if !world.knobs().splits() {
-        demand_no_split(load, read).await?;
+        require_no_split(load, read).await?;
     }
     world.kill(first, KillKind::Power).await;
     world.restart(first);
-    demand_named(load, read).await?;
+    require_named(load, read).await?;
     load.insist(load.put(read, VALUE_BYTES)).await?;
     load.insist(load.delete(deleted)).await?;
-    load.demand_value(deleted, None).await?;
+    load.require_value(deleted, None).await?;
 
     let may_be_appended = stalls && append(load, needed).await?;
     // Tell the model only at this point, so that until here it checks that each replica finds the row that its last
@@ -67,8 +67,8 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
     follow_status(load, [unread, needed]).await?;
     load.verify(HEALS_WITHIN).await?;
     load.read_everywhere(others().chain([read])).await?;
-    load.demand_value(unread, None).await?;
-    load.demand_value(needed, is_appended.then_some(SUFFIX)).await?;
+    load.require_value(unread, None).await?;
+    load.require_value(needed, is_appended.then_some(SUFFIX)).await?;
     load.insist(load.put(unread, VALUE_BYTES)).await?;
     world.record().count("lost values that were given up", 1);
     Ok(())
@@ -95,7 +95,7 @@ pub(super) fn destroy(world: &World, number: u64, nodes: impl Iterator<Item = us
 
 /// Checks that each node soon rejects a read of the value with an error that names its key, and that none gives a
 /// definite response meanwhile.
-async fn demand_named(load: &Load, number: u64) -> Result<(), Failure> {
+async fn require_named(load: &Load, number: u64) -> Result<(), Failure> {
     let (world, call, key) = (&load.world, load.get(number), load.key(number));
     let words = format!("\"{}\" is damaged on all its replicas", abbreviate_key(key.as_bytes()));
     let is_named = |called: &Called| called.json()["error"].as_str().is_some_and(|error| error.contains(&words));
@@ -117,7 +117,7 @@ async fn demand_named(load: &Load, number: u64) -> Result<(), Failure> {
 }
 
 /// Checks that a split at the key of a value that is known to be lost is rejected.
-async fn demand_no_split(load: &Load, number: u64) -> Result<(), Failure> {
+async fn require_no_split(load: &Load, number: u64) -> Result<(), Failure> {
     let sample = load.send(Call::post("/split", json!({ "key": load.key(number) })), 0).await;
     match sample.is_done() {
         true => Err((Invariant::Recovery, format!("{} is done beside a lost value", sample.call))),

@@ -34,7 +34,7 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
     // Skip corruption if earlier faults have removed a replica or a member, because a node that the cluster needs keeps
     // its corrupt data.
     let knobs = world.knobs();
-    if fault.is_damage() && (world.fewest_replicas() < knobs.nodes || world.members().len() < knobs.prophet_nodes) {
+    if fault.is_corruption() && (world.fewest_replicas() < knobs.nodes || world.members().len() < knobs.prophet_nodes) {
         return world.record().skip("lasting", "the faults before have taken a replica or a member away");
     }
     let leaders = world.model().leaders();
@@ -50,21 +50,22 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
         }
     };
     let judged = match fault {
-        LastingFault::DistantNode { round_trip } => match service::demand(&load, || set_distance(round_trip / 2)).await
-        {
-            Ok(()) if round_trip >= NOTICED_ROUND_TRIP => service::demand_named(&load, node).await,
-            served => served,
-        },
+        LastingFault::DistantNode { round_trip } => {
+            match service::require(&load, || set_distance(round_trip / 2)).await {
+                Ok(()) if round_trip >= NOTICED_ROUND_TRIP => service::require_named(&load, node).await,
+                served => served,
+            }
+        }
         LastingFault::NarrowDisk { bytes_per_second } => {
-            service::demand(&load, || world.disk(node).set_bandwidth(Some(bytes_per_second))).await
+            service::require(&load, || world.disk(node).set_bandwidth(Some(bytes_per_second))).await
         }
         LastingFault::StarvedNode { waits } => {
-            service::demand(&load, || drop(spawn(starve(world.clone(), node, waits)))).await
+            service::require(&load, || drop(spawn(starve(world.clone(), node, waits)))).await
         }
-        LastingFault::SlowCpu { slowdown } => service::demand(&load, || world.cpu(node).set_slowdown(slowdown)).await,
-        LastingFault::AllDistant { round_trip } => service::demand_steady_leaders(&load, round_trip).await,
-        LastingFault::FrozenNode {} => service::demand_quick_failover(&load, node).await,
-        LastingFault::GreedyScans { clients } => greed::demand_fairness(&load, clients).await,
+        LastingFault::SlowCpu { slowdown } => service::require(&load, || world.cpu(node).set_slowdown(slowdown)).await,
+        LastingFault::AllDistant { round_trip } => service::require_steady_leaders(&load, round_trip).await,
+        LastingFault::FrozenNode {} => service::require_quick_failover(&load, node).await,
+        LastingFault::GreedyScans { clients } => greed::require_fairness(&load, clients).await,
         LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
             recovery::catch_up(&load, node, bytes_per_second, missed_bytes).await
         }
@@ -102,7 +103,7 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
         LastingFault::SlowCpu { .. } => world.cpu(node).set_slowdown(1),
         _ => return,
     }
-    service::demand_rehabilitation(&load).await;
+    service::require_leaders_return(&load).await;
 }
 
 /// Repeatedly pauses `node` for `waits`, until its process exits.

@@ -46,7 +46,7 @@ async fn requests_for(load: &Load, time: Duration) -> Vec<Sample> {
     load.steady((0..time.div_duration_f64(INTERVAL) as u64).map(call), INTERVAL).await
 }
 
-pub(super) fn demand_all_done(samples: &[Sample], when: &str) -> Result<(), Failure> {
+pub(super) fn require_all_done(samples: &[Sample], when: &str) -> Result<(), Failure> {
     let failed: Vec<_> = samples.iter().filter(|sample| !sample.is_done()).collect();
     let Some(first) = failed.first() else { return Ok(()) };
     Err((
@@ -56,7 +56,7 @@ pub(super) fn demand_all_done(samples: &[Sample], when: &str) -> Result<(), Fail
 }
 
 /// Checks that the status reports a slow network for `node`.
-pub(super) async fn demand_named(load: &Load, node: usize) -> Result<(), Failure> {
+pub(super) async fn require_named(load: &Load, node: usize) -> Result<(), Failure> {
     let (problems, name) = (load.problems().await.map_err(|why| (Invariant::Recovery, why))?, Knobs::host(node));
     let is_named =
         problems.iter().any(|problem| problem.what.starts_with(&name) && problem.what.contains("slow network"));
@@ -64,7 +64,7 @@ pub(super) async fn demand_named(load: &Load, node: usize) -> Result<(), Failure
 }
 
 /// Checks that the status stops reporting a slow store, once the node is fast again.
-pub(super) async fn demand_rehabilitation(load: &Load) {
+pub(super) async fn require_leaders_return(load: &Load) {
     let is_over = eventually(&load.world, async || {
         let slow = load.problems().await?.into_iter().find(|problem| problem.is(ProblemCode::SlowStore));
         slow.map_or(Ok(()), |problem| Err(format!("the status says that {}", problem.what)))
@@ -73,7 +73,7 @@ pub(super) async fn demand_rehabilitation(load: &Load) {
 }
 
 /// Slows all links down at once, and checks that every request succeeds and no leader moves.
-pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> Result<(), Failure> {
+pub(super) async fn require_steady_leaders(load: &Load, round_trip: Duration) -> Result<(), Failure> {
     let (world, nodes) = (&load.world, load.world.knobs().nodes);
     load.write(0..load.world.knobs().keys as u64, VALUE_BYTES).await?;
     // Let Prophet finish balancing the leaders.
@@ -83,9 +83,9 @@ pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> 
     for (one, other) in (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))) {
         world.net().set_distance(one, other, round_trip / 2);
     }
-    demand_all_done(&requests_for(load, 2 * JUDGED).await, "from then on")?;
+    require_all_done(&requests_for(load, 2 * JUDGED).await, "from then on")?;
     if round_trip <= CUT_ROUND_TRIP_MAX {
-        demand_all_done(&[load.send(Call::get("/scan?consistent=true&limit=1"), 0).await], "afterwards")?;
+        require_all_done(&[load.send(Call::get("/scan?consistent=true&limit=1"), 0).await], "afterwards")?;
     }
     match leaders() {
         after if after == before => Ok(()),
@@ -95,7 +95,7 @@ pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> 
 
 /// Freezes `node` under load. Checks that no request waits for it once it is replaced, and that the only failures are
 /// writes that it may have received.
-pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<(), Failure> {
+pub(super) async fn require_quick_failover(load: &Load, node: usize) -> Result<(), Failure> {
     let (world, limit) = (&load.world, load.world.knobs().election_timeout() * FAILOVER_TIMEOUTS);
     load.write(0..load.world.knobs().keys as u64, VALUE_BYTES).await?;
     world.pause(node);
@@ -107,23 +107,23 @@ pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<()
     if let Some(sample) = samples.iter().find(is_wrong) {
         return Err((Invariant::Service, format!("{} after {}", sample.failure(), show::time(sample.took))));
     }
-    demand_all_done(&requests_for(load, CALM).await, &format!("{} later", show::time(limit)))
+    require_all_done(&requests_for(load, CALM).await, &format!("{} later", show::time(limit)))
 }
 
 /// Calls `inject`, and checks that requests then succeed with a latency close to the one before.
-pub(super) async fn demand(load: &Load, inject: impl FnOnce()) -> Result<(), Failure> {
+pub(super) async fn require(load: &Load, inject: impl FnOnce()) -> Result<(), Failure> {
     load.write(0..load.world.knobs().keys as u64, VALUE_BYTES).await?;
     let calm = requests_for(load, CALM).await;
     inject();
     requests_for(load, ADAPTING).await;
     let samples = requests_for(load, JUDGED).await;
     let later = format!("{} later", show::time(ADAPTING));
-    demand_all_done(&samples, &later)?;
-    demand_latency(&samples, &calm, &later)
+    require_all_done(&samples, &later)?;
+    require_latency(&samples, &calm, &later)
 }
 
 /// Checks that the p90 latency of `samples` is close to that of the `baseline`.
-pub(super) fn demand_latency(samples: &[Sample], baseline: &[Sample], when: &str) -> Result<(), Failure> {
+pub(super) fn require_latency(samples: &[Sample], baseline: &[Sample], when: &str) -> Result<(), Failure> {
     let (slow, usual) = (p90(samples), p90(baseline));
     if slow > usual * SLOWDOWN_MAX {
         let (slow, usual) = (show::time(slow), show::time(usual));

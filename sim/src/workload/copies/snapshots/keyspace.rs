@@ -22,7 +22,7 @@ pub async fn write(world: &World, rng: &mut Rng) -> Option<i64> {
 }
 
 /// Checks that the key still exists, and that its next revision exceeds `highest`, the highest from before the restore.
-pub async fn demand_jump(world: &World, highest: i64, rng: &mut Rng) -> Option<()> {
+pub async fn require_jump(world: &World, highest: i64, rng: &mut Rng) -> Option<()> {
     let response = put(world, rng).await?;
     let revision = response.header.unwrap_or_default().revision;
     if response.prev_kv.is_none() {

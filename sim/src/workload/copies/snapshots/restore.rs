@@ -70,7 +70,7 @@ pub async fn run(before: &World, marks: &Marks, series: &Series, name: &str, rng
     marks.during(world, &nodes, rng.fork(), restore.under_faults(rng)).await?;
     marks.read_all(world).await?;
     if let Some(highest) = series.later_revision.filter(|_| !restore.has_losses) {
-        keyspace::demand_jump(world, highest, rng).await?;
+        keyspace::require_jump(world, highest, rng).await?;
     }
     if let Some(node) = absent {
         replace_absent(world, before, marks, node, rng).await;
@@ -80,7 +80,7 @@ pub async fn run(before: &World, marks: &Marks, series: &Series, name: &str, rng
     }
     eventually(world, async || probe::is_replicated(world).await).await?;
     nodes.iter().for_each(|node| world.disk(*node).set_foreign_share(0));
-    second::demand_whole(world).await?;
+    second::require_recovery(world).await?;
     marks.write(world, 8, rng).await?;
     restart_with_key(world, rng).await?;
     marks.read_all(world).await?;
@@ -95,7 +95,7 @@ async fn start_without_key(world: &World, rng: &mut Rng) -> World {
     sleep(rng.duration(millis(500), MEMORY_SAVED)).await;
     second::kill(world, &nodes, KillKind::Process).await;
     let rewound = world.rewound(Past::Diverged);
-    nodes.iter().for_each(|node| rewound.give_folder(*node, &world.disk(*node).image(), false));
+    nodes.iter().for_each(|node| rewound.give_data_dir(*node, &world.disk(*node).image(), false));
     rewound
 }
 
@@ -149,7 +149,7 @@ impl Restore<'_> {
             if !self.has_moves && !self.dropped_keys.iter().any(|dropped| dropped.overlaps(&range)) {
                 let why =
                     format!("node{node} names the loss {loss}, and these keys have not moved between the snapshots");
-                self.world.misleads(why);
+                self.world.report_wrong_admin_response(why);
             }
             self.marks.excuse(self.world, |mark| {
                 mark.acknowledged.is_some_and(|at| at < self.began) && range.contains(mark.key.as_bytes())
@@ -164,7 +164,7 @@ async fn replace_absent(world: &World, before: &World, marks: &Marks, node: usiz
     if rng.chance(0.5) {
         let (late, config) = (before.rewound(Past::Skewed), world.options(node).config);
         late.configure(node, move |options| options.config.clone_from(&config));
-        late.give_folder(node, &world.disk(node).image(), true);
+        late.give_data_dir(node, &world.disk(node).image(), true);
         late.start(node);
         marks.during(world, &all(world), rng.fork(), sleep(MEMORY_SAVED)).await;
         late.abandon().await;
@@ -181,7 +181,7 @@ async fn restart_with_key(world: &World, rng: &mut Rng) -> Option<()> {
     let (killed, stopped) = nodes.split_at(rng.between(0, nodes.len() as u64) as usize);
     join(second::stop(world, stopped), second::kill(world, killed, KillKind::Power)).await.0?;
     second::start(world, &nodes);
-    second::demand_whole(world).await?;
+    second::require_recovery(world).await?;
     if members() != before {
         let why = format!("a restart with a used key changes Prophet's members from {before:?} to {:?}", members());
         return fail(world, Invariant::Ranges, why);

@@ -158,7 +158,7 @@ impl Series {
         marks.excuse(world, |mark| mark.acknowledged.is_none_or(|at| at > self.began));
         let rewound = world.rewound(past);
         for (node, image) in &self.images {
-            rewound.give_folder(*node, image, past == Past::Forked);
+            rewound.give_data_dir(*node, image, past == Past::Forked);
             rewound.disk(*node).power_loss();
         }
         rewound

@@ -27,8 +27,8 @@ impl Clocks {
     }
 
     /// Records a trace event. `shards` must not include `fact` yet, so that only the first report of a merge counts.
-    pub(super) fn fact(&mut self, at: Duration, fact: &TraceEvent, shards: &Shards) {
-        match fact {
+    pub(super) fn on_event(&mut self, at: Duration, event: &TraceEvent, shards: &Shards) {
+        match event {
             TraceEvent::BecameLeader { shard, .. } | TraceEvent::SplitProposed { shard } => {
                 self.stops.push((at, shards.newest(*shard).map(|shard| shard.range.clone())));
             }

@@ -32,8 +32,8 @@ pub struct Copies {
 
 impl Copies {
     /// Returns the shard and the key ranges whose rows a replica on `node` gives up through `fact`.
-    pub(crate) fn given_up(&self, node: usize, fact: &TraceEvent) -> Option<(ShardId, Vec<KeyRange>)> {
-        let (shard, replica, kept) = match fact {
+    pub(crate) fn given_up(&self, node: usize, event: &TraceEvent) -> Option<(ShardId, Vec<KeyRange>)> {
+        let (shard, replica, kept) = match event {
             TraceEvent::ReplicaDestroyed { shard, replica } => (*shard, replica, Vec::new()),
             TraceEvent::DescriptorChanged { shard, replica, .. } if self.installed.contains(&(node, shard.id)) => {
                 (shard.id, replica, vec![shard.range.clone()])
@@ -60,19 +60,19 @@ impl Copies {
     }
 
     /// Records a trace event. `shards` must not include `fact` yet.
-    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent, shards: &Shards) {
+    pub(super) fn on_event(&mut self, node: usize, at: Duration, event: &TraceEvent, shards: &Shards) {
         if matches!(
-            fact,
+            event,
             TraceEvent::Split { .. }
                 | TraceEvent::SnapshotInstalled { .. }
                 | TraceEvent::OrphanedRangeKept { .. }
                 | TraceEvent::RecoveryForced { .. }
         ) {
-            self.sources.push((at, node, fact.clone()));
+            self.sources.push((at, node, event.clone()));
         }
-        match fact {
+        match event {
             TraceEvent::DescriptorChanged { replica, shard, .. } => {
-                let skipped = self.given_up(node, fact).into_iter().flat_map(|(_, ranges)| ranges);
+                let skipped = self.given_up(node, event).into_iter().flat_map(|(_, ranges)| ranges);
                 self.dropped.extend(skipped.map(|range| (at, range)));
                 if shards.newest(shard.id).is_none_or(|newest| newest.peers != shard.peers) {
                     self.moved_at = at;
@@ -96,7 +96,7 @@ impl Copies {
             }
             TraceEvent::SnapshotInstalled { shard, .. } => _ = self.installed.insert((node, *shard)),
             TraceEvent::OrphanedRangeKept { range } => self.orphans.entry(node).or_default().push(range.clone()),
-            TraceEvent::ReplicaDestroyed { shard, .. } if self.given_up(node, fact).is_some() => {
+            TraceEvent::ReplicaDestroyed { shard, .. } if self.given_up(node, event).is_some() => {
                 self.replicas.remove(&(node, *shard));
             }
             // A recovery cannot trust the rows of a quarantined replica, so they do not count as a copy.
@@ -115,7 +115,7 @@ impl Copies {
         self.orphans.insert(node, kept);
     }
 
-    pub(super) fn lost_folder(&mut self, node: usize) {
+    pub(super) fn lost_data_dir(&mut self, node: usize) {
         self.replicas.retain(|(home, _), _| *home != node);
         self.orphans.remove(&node);
     }

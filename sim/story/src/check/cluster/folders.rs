@@ -18,8 +18,8 @@ struct Saved {
 
 impl FencingStates {
     /// Records a trace event of `node`.
-    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
-        if let TraceEvent::FencingStatePersisted { own, admitted, gone } = fact {
+    pub(super) fn on_event(&mut self, node: usize, event: &TraceEvent) {
+        if let TraceEvent::FencingStatePersisted { own, admitted, gone } = event {
             self.0.insert(node, Saved { own: *own, admitted: admitted.clone(), gone: gone.clone() });
         }
     }

@@ -23,8 +23,8 @@ pub struct Histories {
 
 impl Histories {
     /// Records a trace event of `node`.
-    pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
-        match fact {
+    pub fn on_event(&mut self, node: usize, at: Duration, event: &TraceEvent) {
+        match event {
             TraceEvent::RowChanged { change, .. } => {
                 self.count(node, at, CHANGE_BYTES + change.after.bytes.max(change.key.len() as u64));
             }
@@ -101,12 +101,12 @@ mod tests {
         let mut histories = Histories { bytes_max: 1000, ..Histories::default() };
         let shard = Shard { id, range: KeyRange::of_prefix(b"a"), epoch: Epoch::FIRST, peers: Vec::new() };
         histories.started(0, secs(1));
-        histories.fact(
+        histories.on_event(
             0,
             secs(5),
             &TraceEvent::SnapshotInstalled { shard: id, replica, index: 9, rolling_hash: 0, data_hash: 0 },
         );
-        histories.fact(0, secs(5), &TraceEvent::DescriptorChanged { replica, shard, voters: None });
+        histories.on_event(0, secs(5), &TraceEvent::DescriptorChanged { replica, shard, voters: None });
         let is_excused = |histories: &Histories, key, since| histories.may_be_lost(&KeyRange::of_key(key), secs(since));
         assert!(is_excused(&histories, b"a1", 4));
         assert!(!is_excused(&histories, b"a1", 6) && !is_excused(&histories, b"b", 0));

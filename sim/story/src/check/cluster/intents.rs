@@ -93,8 +93,8 @@ pub struct Damage {
 pub struct Boundaries(BTreeMap<Vec<u8>, Register<bool>>);
 
 impl Intents {
-    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
-        match fact {
+    pub(super) fn on_event(&mut self, node: usize, event: &TraceEvent) {
+        match event {
             TraceEvent::Quarantined { shard, reason, .. } => {
                 // The replica may have to be removed before its store can take the replacement.
                 self.may_shrink.insert(*shard);

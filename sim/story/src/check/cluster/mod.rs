@@ -144,21 +144,21 @@ impl ClusterModel {
         }
     }
 
-    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
-        self.clocks.fact(at, fact, &self.shards);
-        self.copies.fact(node, at, fact, &self.shards);
+    pub(super) fn on_event(&mut self, node: usize, at: Duration, event: &TraceEvent) {
+        self.clocks.on_event(at, event, &self.shards);
+        self.copies.on_event(node, at, event, &self.shards);
         // Update the shards only now, because the two calls above compare the event with the previous shards.
-        self.shards.fact(node, fact);
-        self.terms.fact(node, fact);
-        self.rows.fact(node, at, fact);
-        self.histories.fact(node, at, fact);
-        self.tally.fact(fact);
-        self.removals.fact(node, at, fact);
-        self.progress.fact(node, fact);
-        self.rivals.fact(node, at, fact);
-        self.folders.fact(node, fact);
-        self.intents.fact(node, fact);
-        if let TraceEvent::ReplicaOpened { shard: ShardId::METADATA, replica, .. } = *fact {
+        self.shards.on_event(node, event);
+        self.terms.on_event(node, event);
+        self.rows.on_event(node, at, event);
+        self.histories.on_event(node, at, event);
+        self.tally.on_event(event);
+        self.removals.on_event(node, at, event);
+        self.progress.on_event(node, event);
+        self.rivals.on_event(node, at, event);
+        self.folders.on_event(node, event);
+        self.intents.on_event(node, event);
+        if let TraceEvent::ReplicaOpened { shard: ShardId::METADATA, replica, .. } = *event {
             self.member_replicas.insert(node, replica);
         }
     }
@@ -173,10 +173,10 @@ impl ClusterModel {
         self.folders.ended(node);
     }
 
-    pub(super) fn lost_folder(&mut self, node: usize) {
-        self.shards.lost_folder(node);
-        self.progress.lost_folder(node);
-        self.copies.lost_folder(node);
+    pub(super) fn lost_data_dir(&mut self, node: usize) {
+        self.shards.lost_data_dir(node);
+        self.progress.lost_data_dir(node);
+        self.copies.lost_data_dir(node);
     }
 
     pub(super) fn end_skew(&mut self, at: Duration) {

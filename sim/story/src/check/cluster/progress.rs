@@ -27,8 +27,8 @@ struct Newest {
 
 impl Progress {
     /// Records a trace event of `node`.
-    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
-        match *fact {
+    pub(super) fn on_event(&mut self, node: usize, event: &TraceEvent) {
+        match *event {
             TraceEvent::ReplicaOpened { shard, index, .. } => drop(self.applied.insert((node, shard), index)),
             TraceEvent::EntryApplied { shard, index, data_hash, .. }
             | TraceEvent::SnapshotInstalled { shard, index, data_hash, .. } => {
@@ -51,7 +51,7 @@ impl Progress {
     }
 
     /// Forgets everything that `node` had on disk.
-    pub(super) fn lost_folder(&mut self, node: usize) {
+    pub(super) fn lost_data_dir(&mut self, node: usize) {
         self.applied.retain(|(home, _), _| *home != node);
         self.policies.remove(&node);
     }

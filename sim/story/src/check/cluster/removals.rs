@@ -26,8 +26,10 @@ impl Default for Removals {
 
 impl Removals {
     /// Records a trace event of `node`.
-    pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
-        let TraceEvent::RowChanged { shard, change: RowChange { cause, before, after, .. }, .. } = fact else { return };
+    pub fn on_event(&mut self, node: usize, at: Duration, event: &TraceEvent) {
+        let TraceEvent::RowChanged { shard, change: RowChange { cause, before, after, .. }, .. } = event else {
+            return;
+        };
         // A key may be created and deleted within one transaction.
         if after.version.is_none() && (before.version.is_some() || matches!(cause, RowChangeCause::Transaction { .. }))
         {

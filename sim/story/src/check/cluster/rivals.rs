@@ -17,9 +17,9 @@ pub struct Rivals {
 
 impl Rivals {
     /// Records a trace event of `node`.
-    pub(super) fn fact(&mut self, node: usize, now: Duration, fact: &TraceEvent) {
+    pub(super) fn on_event(&mut self, node: usize, now: Duration, event: &TraceEvent) {
         let own = self.leaders.get(&node).map(|(term, _)| *term);
-        let leads = match *fact {
+        let leads = match *event {
             TraceEvent::BecameLeader { shard: ShardId::METADATA, term, .. } => Some((term, false)),
             TraceEvent::EntryApplied { shard: ShardId::METADATA, term, .. } if own == Some(term) => Some((term, true)),
             TraceEvent::Voted { shard: ShardId::METADATA, term, .. } if own < Some(term) => None,
@@ -59,16 +59,16 @@ mod tests {
         let (shard, replica, at) = (ShardId::METADATA, ReplicaId(1), Duration::from_secs);
         let mut rivals = Rivals::default();
         for (node, term) in [(0, 1), (1, 2)] {
-            rivals.fact(node, at(term), &TraceEvent::BecameLeader { shard, replica, term });
+            rivals.on_event(node, at(term), &TraceEvent::BecameLeader { shard, replica, term });
             assert!(!rivals.is_current_since(at(5)));
-            rivals.fact(
+            rivals.on_event(
                 node,
                 at(term),
                 &TraceEvent::EntryApplied { shard, replica, index: term, term, rolling_hash: 0, data_hash: 0 },
             );
             assert_eq!(rivals.is_current_since(at(5)), node == 0);
         }
-        rivals.fact(0, at(6), &TraceEvent::Voted { shard, replica, term: 2, vote: ReplicaId::NONE });
+        rivals.on_event(0, at(6), &TraceEvent::Voted { shard, replica, term: 2, vote: ReplicaId::NONE });
         assert!(!rivals.is_current_since(at(5)) && rivals.is_current_since(at(7)));
     }
 }

@@ -174,8 +174,8 @@ impl Rows {
     }
 
     /// Records a trace event of `node`.
-    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
-        match *fact {
+    pub(super) fn on_event(&mut self, node: usize, at: Duration, event: &TraceEvent) {
+        match *event {
             TraceEvent::RowChanged { shard, index, command, step, ref change, .. } => {
                 self.add(node, at, shard, Place::of_change(index, command, step, change), change);
             }

@@ -191,8 +191,8 @@ impl Shards {
     }
 
     /// Records a trace event of `node`.
-    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
-        match fact {
+    pub(super) fn on_event(&mut self, node: usize, event: &TraceEvent) {
+        match event {
             TraceEvent::ReplicaOpened { shard, replica, .. } => {
                 self.lost.remove(replica);
                 self.living.insert((node, *shard), *replica);
@@ -231,7 +231,7 @@ impl Shards {
     }
 
     /// Records that `node` has lost its data directory, or has an old copy with replicas that were destroyed since.
-    pub(super) fn lost_folder(&mut self, node: usize) {
+    pub(super) fn lost_data_dir(&mut self, node: usize) {
         self.living.retain(|(home, _), _| *home != node);
         self.lost.extend(self.epochs.extract_if(.., |(home, _, _), _| *home == node).map(|((.., replica), _)| replica));
     }

@@ -36,8 +36,8 @@ pub struct Tally {
 }
 
 impl Tally {
-    pub(super) fn fact(&mut self, fact: &TraceEvent) {
-        match fact {
+    pub(super) fn on_event(&mut self, event: &TraceEvent) {
+        match event {
             TraceEvent::BecameLeader { .. } => self.elections += 1,
             TraceEvent::TransferringLeader { .. } => self.transfers += 1,
             TraceEvent::SteppedDown { .. } => self.given_up += 1,

@@ -39,8 +39,8 @@ impl Terms {
         highest
     }
 
-    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
-        if let TraceEvent::BecameLeader { shard, replica, term } = *fact {
+    pub(super) fn on_event(&mut self, node: usize, event: &TraceEvent) {
+        if let TraceEvent::BecameLeader { shard, replica, term } = *event {
             self.won.insert((shard, term), (replica, node));
         }
     }

@@ -74,7 +74,7 @@ impl KeyModel {
 
     /// Checks the calls of a round, which were all sent after the calls of earlier rounds had ended. Later rounds may
     /// retry the writes whose ids are in `copied`.
-    pub fn judge(&mut self, calls: Vec<Call>, copied: &[u64], timing: &Timing) -> Result<(), Stuck> {
+    pub fn check(&mut self, calls: Vec<Call>, copied: &[u64], timing: &Timing) -> Result<(), Stuck> {
         let (known, unknown): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.received.is_some());
         self.unknown.extend(unknown.into_iter().filter(Call::is_write));
         if self.unknown.len() > UNKNOWN_MAX {

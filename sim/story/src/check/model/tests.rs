@@ -29,7 +29,7 @@ fn read(at: u64, value: Option<&'static str>) -> Call {
 
 fn passes_with(timing: &Timing, rounds: &[&[Call]]) -> bool {
     let mut model = KeyModel::new(PipelineOrder::PerConnection);
-    rounds.iter().all(|round| match model.judge(round.to_vec(), &[7], timing) {
+    rounds.iter().all(|round| match model.check(round.to_vec(), &[7], timing) {
         Err(Stuck::TooManyUnknown) => panic!("these histories are short"),
         judged => judged.is_ok(),
     })
@@ -62,7 +62,7 @@ fn a_write_without_an_answer_happens_once_at_most() {
     assert!(!passes(&[&add, &[read(5, Some("1"))], &[read(9, Some("2"))]]));
     let many = vec![add[0].clone(); UNKNOWN_MAX + 1];
     assert_eq!(
-        KeyModel::new(PipelineOrder::PerConnection).judge(many, &[], &Timing::default()),
+        KeyModel::new(PipelineOrder::PerConnection).check(many, &[], &Timing::default()),
         Err(Stuck::TooManyUnknown)
     );
 }
@@ -162,7 +162,7 @@ fn a_pipeline_keeps_its_order_across_keys_unless_it_is_ordered_by_shard() {
         in_pipeline((1, 0), on_second_key(read(0, Some("a")))),
         in_pipeline((1, 1), read(0, None)),
     ];
-    let passes = |order, round: &[Call]| KeyModel::new(order).judge(round.to_vec(), &[], &Timing::default()).is_ok();
+    let passes = |order, round: &[Call]| KeyModel::new(order).check(round.to_vec(), &[], &Timing::default()).is_ok();
     assert!(!passes(PipelineOrder::PerConnection, &round) && passes(PipelineOrder::PerKey, &round));
     assert!(!passes(PipelineOrder::PerKey, &[in_pipeline((0, 0), write()), in_pipeline((0, 1), read(0, None))]));
 }

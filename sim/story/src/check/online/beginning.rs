@@ -25,9 +25,9 @@ impl Check for Bootstrap {
         Past::Known
     }
 
-    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
+    fn on_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
         let intents = &model.intents;
-        match fact {
+        match event {
             TraceEvent::Decision(_, what) if what.contains(" founds ") => {
                 self.founded_with = intents.builds.get(&node).copied();
                 let absent = (0..intents.peers?).find(|peer| !intents.builds.contains_key(peer))?;

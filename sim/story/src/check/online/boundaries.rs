@@ -17,13 +17,13 @@ pub struct Boundaries {
 }
 
 impl Check for Boundaries {
-    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        if let TraceEvent::Split { right, .. } = fact
+    fn on_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
+        if let TraceEvent::Split { right, .. } = event
             && (is_primary_lock(&right.range.start) || WriteId::is_overflow_bucket_key(&right.range.start))
         {
             return Some((Invariant::Ranges, format!("node{node} splits at a private row: {}", show::shard(right))));
         }
-        let TraceEvent::ShardFrozen { replica, shard } = fact else { return None };
+        let TraceEvent::ShardFrozen { replica, shard } = event else { return None };
         let judged = self.judged.entry(shard.range.start.clone()).or_default();
         let is_new = *judged < shard.epoch.version;
         *judged = shard.epoch.version.max(*judged);
@@ -53,11 +53,11 @@ mod tests {
         };
         let (mut boundaries, at) = (Rig::<Boundaries>::default(), Duration::from_secs);
         let split = boundaries.model.intents.boundaries.begin("m", true, at(1));
-        assert_eq!(boundaries.fact(0, &frozen(2)), None, "the split may not have happened");
+        assert_eq!(boundaries.on_event(0, &frozen(2)), None, "the split may not have happened");
         boundaries.model.intents.boundaries.done("m", split, at(2));
-        assert_eq!(boundaries.fact(1, &frozen(2)), None, "a late report");
-        assert!(boundaries.fact(0, &frozen(4)).is_some());
+        assert_eq!(boundaries.on_event(1, &frozen(2)), None, "a late report");
+        assert!(boundaries.on_event(0, &frozen(4)).is_some());
         boundaries.model.intents.boundaries.begin("m", false, at(3));
-        assert_eq!(boundaries.fact(0, &frozen(6)), None);
+        assert_eq!(boundaries.on_event(0, &frozen(6)), None);
     }
 }

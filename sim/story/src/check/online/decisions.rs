@@ -21,10 +21,10 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(5);
 pub struct Decisions;
 
 impl Check for Decisions {
-    fn fact(&mut self, Seen { node, at, fact, model }: Seen) -> Found {
+    fn on_event(&mut self, Seen { node, at, event, model }: Seen) -> Found {
         let settings = &model.intents.settings;
         let known_by = || model.known_by(at.saturating_sub(REPORTED_WITHIN));
-        match fact {
+        match event {
             TraceEvent::Disk(DiskEvent::ValueLost(key)) if !model.intents.damage.destroys_values => {
                 let why = format!("node{node} takes the value of \"{key}\" for lost, and another disk has it");
                 Some((Invariant::Recovery, why))
@@ -66,9 +66,9 @@ mod tests {
         let mut decisions = Rig::<Decisions>::default();
         let settings = ClusterSettings { max_store_down_time: Duration::from_secs(2), ..Config::default().cluster };
         decisions.model.intents.settings = Settings::new(&settings);
-        let fact =
+        let event =
             |led_for| TraceEvent::StoreDownProposed { store: StoreId(3), led_for: Duration::from_millis(led_for) };
-        assert!(decisions.fact(0, &fact(1999)).is_some());
-        assert!(decisions.fact(0, &fact(2000)).is_none());
+        assert!(decisions.on_event(0, &event(1999)).is_some());
+        assert!(decisions.on_event(0, &event(2000)).is_none());
     }
 }

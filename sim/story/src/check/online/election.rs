@@ -42,9 +42,9 @@ struct Vote {
 }
 
 impl Check for Elections {
-    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
+    fn on_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
         let is_calm = |shard| model.is_calm() && !model.shards.is_absorbed(shard);
-        match *fact {
+        match *event {
             // Prophet's group is exempt, because it may have a single member.
             TraceEvent::BecameLeader { shard, .. }
                 if model.intents.has_only_copy_and_witness && shard != ShardId::METADATA =>
@@ -82,7 +82,7 @@ impl Check for Elections {
         None
     }
 
-    fn lost_folder(&mut self, node: usize) {
+    fn lost_data_dir(&mut self, node: usize) {
         self.votes.retain(|(home, _, _), _| *home != node);
     }
 }
@@ -163,11 +163,11 @@ mod tests {
     #[test]
     fn a_term_is_won_once_in_each_group() {
         let mut elections = Rig::<Elections>::default();
-        assert!(elections.calm(false).fact(0, &won(1, 1, 5)).is_none());
-        assert!(elections.calm(false).fact(1, &won(2, 2, 5)).is_none());
-        assert!(elections.calm(false).fact(1, &won(1, 2, 6)).is_none());
+        assert!(elections.calm(false).on_event(0, &won(1, 1, 5)).is_none());
+        assert!(elections.calm(false).on_event(1, &won(2, 2, 5)).is_none());
+        assert!(elections.calm(false).on_event(1, &won(1, 2, 6)).is_none());
         assert_eq!(elections.model.leaders()[0].1, Leadership { node: 1, term: 6 });
-        let (invariant, message) = elections.calm(false).fact(2, &won(1, 3, 5)).expect("twice");
+        let (invariant, message) = elections.calm(false).on_event(2, &won(1, 3, 5)).expect("twice");
         assert_eq!(invariant, Invariant::Election);
         assert_eq!(message, "shard-1: two leaders in term 5, replica-1 on node0 and replica-3 on node2");
     }
@@ -175,44 +175,46 @@ mod tests {
     #[test]
     fn a_vote_is_kept_across_restarts_and_given_once_a_term() {
         let mut elections = Rig::<Elections>::default();
-        for fact in [opened(5, 0), voted(6, 0), voted(6, 2), opened(6, 2), voted(7, 3), voted(9, 0)] {
-            assert_eq!(elections.calm(false).fact(0, &fact), None, "{fact:?}");
+        for event in [opened(5, 0), voted(6, 0), voted(6, 2), opened(6, 2), voted(7, 3), voted(9, 0)] {
+            assert_eq!(elections.calm(false).on_event(0, &event), None, "{event:?}");
         }
-        assert!(elections.calm(false).fact(0, &opened(7, 3)).is_some(), "the term goes back");
-        assert_eq!(elections.calm(false).fact(0, &voted(9, 1)), None);
-        assert!(elections.calm(false).fact(0, &voted(9, 2)).is_some(), "a second vote in one term");
-        assert!(elections.calm(false).fact(0, &opened(9, 0)).is_some(), "a vote is forgotten");
+        assert!(elections.calm(false).on_event(0, &opened(7, 3)).is_some(), "the term goes back");
+        assert_eq!(elections.calm(false).on_event(0, &voted(9, 1)), None);
+        assert!(elections.calm(false).on_event(0, &voted(9, 2)).is_some(), "a second vote in one term");
+        assert!(elections.calm(false).on_event(0, &opened(9, 0)).is_some(), "a vote is forgotten");
     }
 
     #[test]
     fn a_leader_of_a_calm_cluster_does_not_give_up() {
         let mut elections = Rig::<Elections>::default();
         let gave_up = |term| TraceEvent::SteppedDown { shard: ShardId(1), replica: ReplicaId(1), term };
-        assert_eq!(elections.calm(false).fact(0, &won(1, 1, 5)), None);
-        assert_eq!(elections.calm(true).fact(0, &gave_up(5)), None, "it may have been cut off when it was elected");
-        assert_eq!(elections.calm(true).fact(0, &won(1, 1, 6)), None);
-        assert_eq!(elections.calm(false).fact(0, &gave_up(6)), None);
-        assert!(elections.calm(true).fact(0, &gave_up(6)).is_some());
+        assert_eq!(elections.calm(false).on_event(0, &won(1, 1, 5)), None);
+        assert_eq!(elections.calm(true).on_event(0, &gave_up(5)), None, "it may have been cut off when it was elected");
+        assert_eq!(elections.calm(true).on_event(0, &won(1, 1, 6)), None);
+        assert_eq!(elections.calm(false).on_event(0, &gave_up(6)), None);
+        assert!(elections.calm(true).on_event(0, &gave_up(6)).is_some());
     }
 
     #[test]
     fn a_calm_group_changes_its_leader_only_by_a_transfer() {
         let mut elections = Rig::<Elections>::default();
-        for fact in [won(1, 1, 5), transferring(2), won(1, 2, 6), won(1, 3, 7), transferring(3)] {
-            assert_eq!(elections.calm(true).fact(0, &fact), None, "{fact:?}");
+        for event in [won(1, 1, 5), transferring(2), won(1, 2, 6), won(1, 3, 7), transferring(3)] {
+            assert_eq!(elections.calm(true).on_event(0, &event), None, "{event:?}");
         }
-        assert_eq!(elections.calm(false).fact(0, &won(1, 2, 8)), None);
+        assert_eq!(elections.calm(false).on_event(0, &won(1, 2, 8)), None);
         assert_eq!(elections.check.needless(), None);
-        assert_eq!(elections.calm(true).fact(0, &won(1, 1, 9)), None);
-        assert!(elections.calm(true).fact(0, &won(1, 2, 10)).is_some_and(|(_, message)| message.contains("term 9")));
+        assert_eq!(elections.calm(true).on_event(0, &won(1, 1, 9)), None);
+        assert!(
+            elections.calm(true).on_event(0, &won(1, 2, 10)).is_some_and(|(_, message)| message.contains("term 9"))
+        );
         assert!(elections.check.needless().is_some_and(|message| message.contains("term 10")));
     }
 
     #[test]
     fn an_empty_folder_remembers_nothing() {
         let mut elections = Rig::<Elections>::default();
-        assert_eq!(elections.calm(false).fact(0, &voted(6, 2)), None);
-        elections.lost_folder(0);
-        assert_eq!(elections.calm(false).fact(0, &opened(0, 0)), None);
+        assert_eq!(elections.calm(false).on_event(0, &voted(6, 2)), None);
+        elections.lost_data_dir(0);
+        assert_eq!(elections.calm(false).on_event(0, &opened(0, 0)), None);
     }
 }

@@ -37,8 +37,8 @@ impl Check for Reads {
         self.waiting.retain(|(own, _), _| *own != node);
     }
 
-    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
-        match *fact {
+    fn on_event(&mut self, Seen { node, event, .. }: Seen) -> Found {
+        match *event {
             TraceEvent::Committed { shard, index, .. } if self.commit(shard).index < index => {
                 self.commits.insert(shard, Commit { index, node, ..self.commit(shard) });
             }
@@ -92,12 +92,12 @@ mod tests {
         let committed = |index| TraceEvent::Committed { shard, replica, index, term: 6, voters: Vec::new() };
         let answered = |token, applied| TraceEvent::ReadServed { shard, replica, token, applied };
         let mut reads = Rig::<Reads>::default();
-        reads.fact(0, &committed(8));
-        reads.fact(1, &TraceEvent::ReadAccepted { shard, token: 1 });
-        reads.fact(2, &committed(9));
-        reads.fact(0, &committed(8));
-        reads.fact(1, &TraceEvent::ReadAccepted { shard, token: 2 });
-        assert_eq!(reads.fact(1, &answered(1, 8)), None);
-        assert!(reads.fact(1, &answered(2, 8)).is_some());
+        reads.on_event(0, &committed(8));
+        reads.on_event(1, &TraceEvent::ReadAccepted { shard, token: 1 });
+        reads.on_event(2, &committed(9));
+        reads.on_event(0, &committed(8));
+        reads.on_event(1, &TraceEvent::ReadAccepted { shard, token: 2 });
+        assert_eq!(reads.on_event(1, &answered(1, 8)), None);
+        assert!(reads.on_event(1, &answered(2, 8)).is_some());
     }
 }

@@ -22,8 +22,8 @@ pub struct PendingWork {
 
 impl Check for PendingWork {
     /// Records a component's pending work. One empty report proves that it has no leak, so later reports are ignored.
-    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        let TraceEvent::PendingWorkCounts { component, counts } = fact else { return None };
+    fn on_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
+        let TraceEvent::PendingWorkCounts { component, counts } = event else { return None };
         let last = self.last.entry((node, *component)).or_default();
         if last.as_ref().is_none_or(|counts| !counts.is_empty()) {
             let shards = &model.shards;
@@ -62,13 +62,13 @@ mod tests {
     fn a_count_that_stays_is_a_leak() {
         let mut unfinished = Rig::<PendingWork>::default();
         let mut describe = |component, counts: &[(&'static str, u64)]| {
-            unfinished.fact(2, &TraceEvent::PendingWorkCounts { component, counts: counts.to_vec() });
+            unfinished.on_event(2, &TraceEvent::PendingWorkCounts { component, counts: counts.to_vec() });
             unfinished.check.leak()
         };
         assert_eq!(describe(NodeComponent::Store, &[]), None);
         unfinished.check.ask(&[2]);
         let mut describe = |component, counts: &[(&'static str, u64)]| {
-            unfinished.fact(2, &TraceEvent::PendingWorkCounts { component, counts: counts.to_vec() });
+            unfinished.on_event(2, &TraceEvent::PendingWorkCounts { component, counts: counts.to_vec() });
             unfinished.check.leak()
         };
         assert!(describe(NodeComponent::Store, &[("splits", 1)]).unwrap().contains("node2 still has splits: 1"));

@@ -60,8 +60,8 @@ pub struct Keys {
 }
 
 impl Check for Keys {
-    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        match *fact {
+    fn on_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
+        match *event {
             TraceEvent::RowChanged { shard, replica, index, command, step, ref change } => {
                 let place = Place::of_change(index, command, step, change);
                 if model.rows.precedes_recovery(change) {
@@ -254,11 +254,11 @@ mod tests {
     use crate::check::{fixtures::*, online::tests::Rig};
 
     fn apply(keys: &mut Rig<Keys>, replica: u64, index: u64, change: RowChange) -> Found {
-        keys.fact(0, &changed(SHARD, replica, index, change))
+        keys.on_event(0, &changed(SHARD, replica, index, change))
     }
 
     /// Applies `changes` on one replica, and returns the first violation.
-    fn judge<const N: usize>(changes: [RowChange; N]) -> Option<String> {
+    fn check<const N: usize>(changes: [RowChange; N]) -> Option<String> {
         let mut keys = Rig::<Keys>::default();
         (6..).zip(changes).find_map(|(index, change)| apply(&mut keys, 1, index, change)).map(|(_, why)| why)
     }
@@ -268,7 +268,7 @@ mod tests {
         let after_split = |version| {
             let again =
                 RowChange { epoch: Epoch { conf_ver: 1, version: 2 }, ..change(WRITE, 0, NO_ROW, value(version)) };
-            judge([change(WRITE, 0, NO_ROW, value(7)), change(WRITE, 0, value(7), NO_ROW), again])
+            check([change(WRITE, 0, NO_ROW, value(7)), change(WRITE, 0, value(7), NO_ROW), again])
         };
         assert_eq!(after_split(8), None);
         assert!(after_split(7).unwrap().ends_with("writes version 7 after version 7"));
@@ -282,7 +282,7 @@ mod tests {
             assert_eq!(apply(&mut keys, 1, 5, change(WRITE, 0, NO_ROW, NO_ROW)), None);
             let (shard, replica) = (SHARD, ReplicaId(1));
             (0..).zip(changes).find_map(|(step, change)| {
-                keys.fact(0, &TraceEvent::RowChanged { shard, replica, index: 6, command: 0, step, change })
+                keys.on_event(0, &TraceEvent::RowChanged { shard, replica, index: 6, command: 0, step, change })
             })
         };
         assert_eq!(second_finds(1), None);
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn time_goes_on_and_a_value_stays_until_its_expiry() {
         let removed_at = |time| {
-            judge([change(WRITE, 100, NO_ROW, value(1)), change(RowChangeCause::Expiry, time, value(1), NO_ROW)])
+            check([change(WRITE, 100, NO_ROW, value(1)), change(RowChangeCause::Expiry, time, value(1), NO_ROW)])
         };
         assert_eq!(removed_at(501), None);
         assert!(removed_at(500).unwrap().contains("as expired"));
@@ -303,7 +303,7 @@ mod tests {
     fn a_value_keeps_its_length_while_it_keeps_its_version() {
         let rewritten = |bytes| {
             let after = TracedRowSummary { hash: 9, bytes, ..value(1) };
-            judge([change(WRITE, 0, NO_ROW, value(1)), change(RowChangeCause::Expiry, 0, value(1), after)])
+            check([change(WRITE, 0, NO_ROW, value(1)), change(RowChangeCause::Expiry, 0, value(1), after)])
         };
         assert_eq!(rewritten(1), None);
         assert!(rewritten(0).unwrap().contains("0 of the 1 bytes"));
@@ -315,7 +315,7 @@ mod tests {
         let then = |change| {
             let mut keys = Rig::<Keys>::default();
             apply(&mut keys, 1, 6, self::change(WRITE, 400, NO_ROW, value(1)));
-            keys.fact(0, &TraceEvent::ShardFrozen { replica: ReplicaId(1), shard: right.clone() });
+            keys.on_event(0, &TraceEvent::ShardFrozen { replica: ReplicaId(1), shard: right.clone() });
             apply(&mut keys, 1, 7, change).map(|(_, why)| why)
         };
         let merge = |expiry| {
@@ -331,7 +331,7 @@ mod tests {
     fn only_values_from_before_a_range_deletion_are_swept() {
         let then = |deleted_at, cause| {
             let mut keys = Rig::<Keys>::default();
-            keys.fact(0, &all_deleted(deleted_at));
+            keys.on_event(0, &all_deleted(deleted_at));
             apply(&mut keys, 1, 7, change(WRITE, 0, NO_ROW, value(1)));
             apply(&mut keys, 1, 9, change(cause, 0, value(1), NO_ROW)).map(|(_, why)| why)
         };
@@ -345,7 +345,7 @@ mod tests {
     fn a_locked_key_changes_only_at_its_release() {
         let locked = || RowChange { is_locked: true, ..change(RowChangeCause::Lock, 0, value(1), value(1)) };
         let then =
-            |cause, is_locked| judge([locked(), RowChange { is_locked, ..change(cause, 501, value(1), NO_ROW) }]);
+            |cause, is_locked| check([locked(), RowChange { is_locked, ..change(cause, 501, value(1), NO_ROW) }]);
         assert_eq!(then(RowChangeCause::Transaction { id: None }, false), None);
         for (cause, is_locked) in
             [(WRITE, false), (RowChangeCause::Expiry, false), (RowChangeCause::Transaction { id: None }, true)]
@@ -362,7 +362,7 @@ mod tests {
     #[test]
     fn an_id_is_applied_once_in_ten_minutes() {
         let once = RowChangeCause::Write { id: Some([1; 16]), is_done: true };
-        let again_at = |time| judge([change(once, 1, NO_ROW, value(1)), change(once, time, value(1), value(2))]);
+        let again_at = |time| check([change(once, 1, NO_ROW, value(1)), change(once, time, value(1), value(2))]);
         assert_eq!(again_at(600_002), None);
         assert!(again_at(600_001).unwrap().contains("with an id again"));
     }
@@ -382,7 +382,7 @@ mod tests {
         let after_loss = |version| {
             let mut keys = Rig::<Keys>::default();
             apply(&mut keys, 1, 6, change(WRITE, 9, NO_ROW, value(7)));
-            keys.fact(0, &TraceEvent::RecoveryForced { range: KeyRange::all(), epoch: Epoch::FIRST });
+            keys.on_event(0, &TraceEvent::RecoveryForced { range: KeyRange::all(), epoch: Epoch::FIRST });
             assert_eq!(apply(&mut keys, 2, 7, change(WRITE, 0, NO_ROW, value(1))), None);
             let epoch = Epoch::FIRST.after_quorum_loss();
             apply(&mut keys, 3, 8, RowChange { epoch, ..change(WRITE, 0, value(1), value(version)) })

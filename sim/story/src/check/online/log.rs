@@ -54,8 +54,8 @@ pub struct Logs {
 }
 
 impl Check for Logs {
-    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        match *fact {
+    fn on_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
+        match *event {
             TraceEvent::ReplicaOpened { shard, replica, index, rolling_hash, .. } => {
                 let key = (node, shard, replica);
                 self.applied.insert(key, index);
@@ -102,7 +102,7 @@ impl Check for Logs {
         self.applied.retain(|(survives, _, _), _| *survives != node);
     }
 
-    fn lost_folder(&mut self, node: usize) {
+    fn lost_data_dir(&mut self, node: usize) {
         self.installing.retain(|(survives, _, _), _| *survives != node);
     }
 
@@ -247,29 +247,29 @@ mod tests {
     fn replicas_that_agree_are_fine() {
         let mut logs = Rig::<Logs>::default();
         for node in 0..3 {
-            assert!(logs.fact(node, &opened(SHARD, node as u64, 5, 50)).is_none());
-            assert!(logs.fact(node, &applied(node as u64, 6, 1, 60, 600)).is_none());
-            assert!(logs.fact(node, &applied(node as u64, 8, 2, 80, 800)).is_none());
+            assert!(logs.on_event(node, &opened(SHARD, node as u64, 5, 50)).is_none());
+            assert!(logs.on_event(node, &applied(node as u64, 6, 1, 60, 600)).is_none());
+            assert!(logs.on_event(node, &applied(node as u64, 8, 2, 80, 800)).is_none());
         }
     }
 
     #[test]
     fn a_different_term_breaks_log_matching_and_a_different_hash_breaks_applied() {
         let mut logs = Rig::<Logs>::default();
-        logs.fact(0, &applied(1, 6, 1, 60, 600));
-        assert_eq!(invariant(logs.fact(1, &applied(2, 6, 2, 60, 600))), Some(Invariant::LogMatching));
-        assert_eq!(invariant(logs.fact(2, &applied(3, 6, 1, 61, 600))), Some(Invariant::Applied));
-        assert_eq!(invariant(logs.fact(3, &applied(4, 6, 1, 60, 601))), Some(Invariant::Applied));
+        logs.on_event(0, &applied(1, 6, 1, 60, 600));
+        assert_eq!(invariant(logs.on_event(1, &applied(2, 6, 2, 60, 600))), Some(Invariant::LogMatching));
+        assert_eq!(invariant(logs.on_event(2, &applied(3, 6, 1, 61, 600))), Some(Invariant::Applied));
+        assert_eq!(invariant(logs.on_event(3, &applied(4, 6, 1, 60, 601))), Some(Invariant::Applied));
     }
 
     #[test]
     fn only_the_source_of_a_recovery_may_apply_an_entry_that_was_replaced() {
         let after_recovery_on = |node, entry: TraceEvent| {
             let (mut logs, range, epoch) = (Rig::<Logs>::default(), KeyRange::all(), Epoch::FIRST);
-            logs.fact(0, &applied(1, 6, 2, 60, 600));
-            logs.fact(1, &described(shard(1, "", "", 1, 1, &[2])));
-            logs.fact(node, &TraceEvent::RecoveryForced { range, epoch });
-            invariant(logs.fact(1, &entry))
+            logs.on_event(0, &applied(1, 6, 2, 60, 600));
+            logs.on_event(1, &described(shard(1, "", "", 1, 1, &[2])));
+            logs.on_event(node, &TraceEvent::RecoveryForced { range, epoch });
+            invariant(logs.on_event(1, &entry))
         };
         assert_eq!(after_recovery_on(1, applied(2, 6, 1, 61, 601)), None);
         assert_eq!(after_recovery_on(2, applied(2, 6, 1, 61, 601)), Some(Invariant::LogMatching));
@@ -279,9 +279,9 @@ mod tests {
     #[test]
     fn the_odd_replica_is_the_one_against_the_majority_even_if_it_reports_first() {
         let mut logs = Rig::<Logs>::default();
-        logs.fact(0, &applied(1, 6, 1, 60, 601));
-        let (_, mut message) = logs.fact(1, &applied(2, 6, 1, 60, 600)).unwrap();
-        logs.fact(2, &applied(3, 6, 1, 60, 600));
+        logs.on_event(0, &applied(1, 6, 1, 60, 601));
+        let (_, mut message) = logs.on_event(1, &applied(2, 6, 1, 60, 600)).unwrap();
+        logs.on_event(2, &applied(3, 6, 1, 60, 600));
         logs.check.blame(&mut message, &Keys::default());
         assert!(message.starts_with("replica-1 on node0 is the odd replica, against replica-2"), "{message}");
     }
@@ -289,34 +289,38 @@ mod tests {
     #[test]
     fn an_index_is_applied_once_per_incarnation() {
         let mut logs = Rig::<Logs>::default();
-        logs.fact(0, &opened(SHARD, 1, 5, 50));
-        logs.fact(0, &applied(1, 6, 1, 60, 600));
-        assert_eq!(invariant(logs.fact(0, &applied(1, 6, 1, 60, 600))), Some(Invariant::Applied));
+        logs.on_event(0, &opened(SHARD, 1, 5, 50));
+        logs.on_event(0, &applied(1, 6, 1, 60, 600));
+        assert_eq!(invariant(logs.on_event(0, &applied(1, 6, 1, 60, 600))), Some(Invariant::Applied));
         logs.started(0);
-        assert!(logs.fact(0, &opened(SHARD, 1, 5, 50)).is_none(), "what was not synced may be applied again");
-        assert!(logs.fact(0, &applied(1, 6, 1, 60, 600)).is_none());
+        assert!(logs.on_event(0, &opened(SHARD, 1, 5, 50)).is_none(), "what was not synced may be applied again");
+        assert!(logs.on_event(0, &applied(1, 6, 1, 60, 600)).is_none());
     }
 
     #[test]
     fn a_disk_that_lies_about_its_index_is_seen() {
         let mut logs = Rig::<Logs>::default();
-        logs.fact(0, &applied(1, 6, 1, 60, 600));
-        logs.fact(0, &applied(1, 7, 1, 70, 700));
-        assert_eq!(invariant(logs.fact(0, &opened(SHARD, 1, 6, 70))), Some(Invariant::Applied));
+        logs.on_event(0, &applied(1, 6, 1, 60, 600));
+        logs.on_event(0, &applied(1, 7, 1, 70, 700));
+        assert_eq!(invariant(logs.on_event(0, &opened(SHARD, 1, 6, 70))), Some(Invariant::Applied));
     }
 
     #[test]
     fn an_installation_ends_before_anything_else() {
         let installing = |index| TraceEvent::InstallingSnapshot { shard: SHARD, replica: ReplicaId(1), index };
         let mut logs = Rig::<Logs>::default();
-        assert_eq!(logs.fact(0, &opened(SHARD, 1, 5, 0)), None);
-        assert_eq!(logs.fact(0, &installing(9)), None);
+        assert_eq!(logs.on_event(0, &opened(SHARD, 1, 5, 0)), None);
+        assert_eq!(logs.on_event(0, &installing(9)), None);
         logs.started(0);
-        assert_eq!(logs.fact(0, &opened(SHARD, 1, 5, 0)), None);
-        assert!(logs.fact(0, &applied(1, 6, 1, 6, 6)).is_some(), "it goes on with half its rows");
-        assert!(logs.fact(0, &installing(12)).is_some(), "the earlier one is forgotten");
+        assert_eq!(logs.on_event(0, &opened(SHARD, 1, 5, 0)), None);
+        assert!(logs.on_event(0, &applied(1, 6, 1, 6, 6)).is_some(), "it goes on with half its rows");
+        assert!(logs.on_event(0, &installing(12)).is_some(), "the earlier one is forgotten");
         logs.started(0);
-        assert_eq!(logs.fact(0, &opened(SHARD, 1, 12, 1)), None, "the node died before reporting the finished install");
-        assert_eq!(logs.fact(0, &applied(1, 13, 1, 13, 13)), None);
+        assert_eq!(
+            logs.on_event(0, &opened(SHARD, 1, 12, 1)),
+            None,
+            "the node died before reporting the finished install"
+        );
+        assert_eq!(logs.on_event(0, &applied(1, 13, 1, 13, 13)), None);
     }
 }

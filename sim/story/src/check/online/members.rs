@@ -20,9 +20,9 @@ impl Check for Members {
         Past::Unknown
     }
 
-    fn fact(&mut self, Seen { fact, model, .. }: Seen) -> Found {
+    fn on_event(&mut self, Seen { event, model, .. }: Seen) -> Found {
         let intents = &model.intents;
-        match fact {
+        match event {
             TraceEvent::DescriptorChanged { shard, .. } | TraceEvent::Merged { left: shard, .. } => {
                 self.described(shard, intents)
             }
@@ -69,12 +69,12 @@ mod tests {
         let mut members = Rig::<Members>::default();
         members.model.intents.voters = 3;
         for (conf_ver, voters) in [(1, 1), (2, 2), (1, 1), (3, 3), (4, 4), (5, 3)] {
-            assert_eq!(members.fact(0, &described(conf_ver, voters)), None);
+            assert_eq!(members.on_event(0, &described(conf_ver, voters)), None);
         }
-        assert_eq!(members.fact(0, &described(2, 2)), None, "a stale descriptor is ignored");
-        assert!(members.fact(0, &described(6, 2)).is_some());
-        members.fact(0, &described(7, 3));
+        assert_eq!(members.on_event(0, &described(2, 2)), None, "a stale descriptor is ignored");
+        assert!(members.on_event(0, &described(6, 2)).is_some());
+        members.on_event(0, &described(7, 3));
         members.model.intents.may_shrink.insert(ShardId(1));
-        assert_eq!(members.fact(0, &described(8, 2)), None, "an administrator asked for it");
+        assert_eq!(members.on_event(0, &described(8, 2)), None, "an administrator asked for it");
     }
 }

@@ -16,7 +16,7 @@ pub(super) struct Seen<'a> {
     /// The node that reports it.
     pub node: usize,
     pub at: Duration,
-    pub fact: &'a TraceEvent,
+    pub event: &'a TraceEvent,
     pub model: &'a ClusterModel,
 }
 
@@ -26,7 +26,7 @@ pub(super) type Found = Option<(Invariant, String)>;
 /// A check of trace events. It keeps only the state that the cluster model lacks.
 pub(super) trait Check {
     /// Checks a trace event before it is applied to the model.
-    fn fact(&mut self, _seen: Seen) -> Found {
+    fn on_event(&mut self, _seen: Seen) -> Found {
         None
     }
 
@@ -41,7 +41,7 @@ pub(super) trait Check {
     }
 
     /// Checks the model after the trace event has been applied to it.
-    fn after_fact(&mut self, _seen: Seen) -> Found {
+    fn after_event(&mut self, _seen: Seen) -> Found {
         None
     }
 
@@ -54,7 +54,7 @@ pub(super) trait Check {
     fn started(&mut self, _node: usize) {}
 
     /// Called when a node's data directory is lost, or replaced by an old copy.
-    fn lost_folder(&mut self, _node: usize) {}
+    fn lost_data_dir(&mut self, _node: usize) {}
 
     /// Called when all voters of a shard have lost their data directories, so that it restarts as a new Raft group.
     fn lost_shard(&mut self, _shard: ShardId) {}
@@ -120,11 +120,11 @@ mod tests {
     }
 
     impl<C: Check> Rig<C> {
-        pub fn fact(&mut self, node: usize, fact: &TraceEvent) -> Found {
+        pub fn on_event(&mut self, node: usize, event: &TraceEvent) -> Found {
             let at = Duration::from_secs(60);
-            let found = self.check.fact(Seen { node, at, fact, model: &self.model });
-            self.model.fact(node, at, fact);
-            found.or(self.check.after_fact(Seen { node, at, fact, model: &self.model }))
+            let found = self.check.on_event(Seen { node, at, event, model: &self.model });
+            self.model.on_event(node, at, event);
+            found.or(self.check.after_event(Seen { node, at, event, model: &self.model }))
         }
 
         pub fn calm(&mut self, is_calm: bool) -> &mut Self {
@@ -137,9 +137,9 @@ mod tests {
             self.check.started(node);
         }
 
-        pub fn lost_folder(&mut self, node: usize) {
-            self.model.lost_folder(node);
-            self.check.lost_folder(node);
+        pub fn lost_data_dir(&mut self, node: usize) {
+            self.model.lost_data_dir(node);
+            self.check.lost_data_dir(node);
         }
     }
 }

@@ -22,8 +22,8 @@ pub struct Pauses {
 }
 
 impl Check for Pauses {
-    fn fact(&mut self, Seen { node, at, fact, model }: Seen) -> Found {
-        let TraceEvent::WritesResumed { since, duration } = *fact else { return None };
+    fn on_event(&mut self, Seen { node, at, event, model }: Seen) -> Found {
+        let TraceEvent::WritesResumed { since, duration } = *event else { return None };
         let before = self.last.insert(node, (since + duration, duration));
         let wrong = |why: String| Some((Invariant::Converged, format!("node{node} has paused its writes {why}")));
         let was_calm = at.checked_sub(duration).is_some_and(|began| model.is_calm_since(began));
@@ -54,9 +54,9 @@ mod tests {
         let mut pauses = Rig::<Pauses>::default();
         pauses.model.intents.pause_max = Some(millis(50));
         let mut is_wrong = |since, lasted, is_calm| {
-            let fact =
+            let event =
                 TraceEvent::WritesResumed { since: Instant::default() + millis(since), duration: millis(lasted) };
-            pauses.calm(is_calm).fact(0, &fact).is_some()
+            pauses.calm(is_calm).on_event(0, &event).is_some()
         };
         assert!(!is_wrong(0, 50, true) && !is_wrong(500, 10, true));
         assert!(is_wrong(599, 1, true));

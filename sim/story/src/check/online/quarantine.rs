@@ -11,8 +11,8 @@ pub struct Quarantine(Vec<String>);
 
 impl Check for Quarantine {
     /// Runs after the model is updated, because the model may learn from this very event which replica is corrupt.
-    fn after_fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        let TraceEvent::Quarantined { shard, replica, reason } = fact else { return None };
+    fn after_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
+        let TraceEvent::Quarantined { shard, replica, reason } = event else { return None };
         if !model.intents.damage.replicas.contains(&(node, *shard)) {
             let message = format!("{replica} of {shard} on node{node}, which no fault had damaged: {reason}");
             return Some((Invariant::Quarantined, message));

@@ -44,9 +44,9 @@ impl Check for Ranges {
         Past::Unknown
     }
 
-    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
+    fn on_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
         let shards = &model.shards;
-        let found = match fact {
+        let found = match event {
             TraceEvent::ReplicaOpened { shard, replica, .. } => self.opened(shards, (node, *shard, *replica)),
             TraceEvent::DescriptorChanged { replica, shard, voters } => {
                 let found = self.described(shards, node, *replica, shard);
@@ -70,9 +70,9 @@ impl Check for Ranges {
         found.map(|message| (Invariant::Ranges, message))
     }
 
-    fn after_fact(&mut self, Seen { fact, model, .. }: Seen) -> Found {
+    fn after_event(&mut self, Seen { event, model, .. }: Seen) -> Found {
         if !matches!(
-            fact,
+            event,
             TraceEvent::DescriptorChanged { .. }
                 | TraceEvent::Split { .. }
                 | TraceEvent::ShardFrozen { .. }
@@ -91,7 +91,7 @@ impl Check for Ranges {
     }
 
     /// Forgets the node's destroyed replicas, because an old copy of its data directory may still contain them.
-    fn lost_folder(&mut self, node: usize) {
+    fn lost_data_dir(&mut self, node: usize) {
         self.destroyed.retain(|(home, _, _)| *home != node);
     }
 }
@@ -230,14 +230,14 @@ mod tests {
     fn a_removed_replica_that_is_a_member_again_and_a_phantom_voter_are_reported() {
         let mut ranges = Rig::<Ranges>::default();
         for (conf_ver, replicas) in [(1, &[11, 12][..]), (2, &[12])] {
-            assert_eq!(ranges.fact(0, &described(shard(1, "", "", conf_ver, 1, replicas))), None);
+            assert_eq!(ranges.on_event(0, &described(shard(1, "", "", conf_ver, 1, replicas))), None);
         }
-        assert!(ranges.fact(0, &described(shard(1, "", "", 3, 1, &[11, 12]))).is_some(), "it is back");
+        assert!(ranges.on_event(0, &described(shard(1, "", "", 3, 1, &[11, 12]))).is_some(), "it is back");
         let mut ranges = Rig::<Ranges>::default();
         let shard = shard(1, "", "", 1, 1, &[11, 12]);
         let voters = Some([11, 12, 13].map(ReplicaId).to_vec());
         assert!(
-            ranges.fact(0, &TraceEvent::DescriptorChanged { replica: ReplicaId(11), shard, voters }).is_some(),
+            ranges.on_event(0, &TraceEvent::DescriptorChanged { replica: ReplicaId(11), shard, voters }).is_some(),
             "13 is no voter"
         );
     }
@@ -248,20 +248,21 @@ mod tests {
             let (mut ranges, whole) = (Rig::<Ranges>::default(), shard(1, "", "", 1, 1, &[10, 11, 12, 13]));
             for (node, &Peer { replica, .. }) in whole.peers.iter().enumerate() {
                 assert_eq!(
-                    ranges.fact(node, &TraceEvent::DescriptorChanged { replica, shard: whole.clone(), voters: None }),
+                    ranges
+                        .on_event(node, &TraceEvent::DescriptorChanged { replica, shard: whole.clone(), voters: None }),
                     None
                 );
             }
             let (left, right) = (shard(1, "", "m", 1, 2, &[10, 11, 12, 13]), shard(2, "m", "", 1, 2, &[20, 21]));
             assert_eq!(
-                ranges.fact(0, &TraceEvent::Split { replica: ReplicaId(10), left, right, is_leader: true }),
+                ranges.on_event(0, &TraceEvent::Split { replica: ReplicaId(10), left, right, is_leader: true }),
                 None
             );
-            (0..lost).for_each(|node| ranges.lost_folder(node));
+            (0..lost).for_each(|node| ranges.lost_data_dir(node));
             if recovers {
-                ranges.fact(3, &TraceEvent::RecoveryForced { range: whole.range.clone(), epoch: whole.epoch });
+                ranges.on_event(3, &TraceEvent::RecoveryForced { range: whole.range.clone(), epoch: whole.epoch });
             }
-            let found = ranges.fact(3, &destroyed(1, 13));
+            let found = ranges.on_event(3, &destroyed(1, 13));
             assert_eq!(found.is_none(), is_fine, "{lost} lost, {recovers}: {found:?}");
         }
     }
@@ -269,13 +270,13 @@ mod tests {
     #[test]
     fn a_split_and_a_move_are_fine() {
         let mut ranges = Rig::<Ranges>::default();
-        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        assert_eq!(ranges.on_event(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
         let (left, right) = (shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 2, &[21]));
         let replica = ReplicaId(11);
-        assert_eq!(ranges.fact(0, &TraceEvent::Split { replica, left, right, is_leader: true }), None);
-        assert_eq!(ranges.fact(0, &described(shard(1, "", "m", 2, 2, &[11, 12]))), None);
-        assert_eq!(ranges.fact(1, &described(shard(1, "", "m", 3, 2, &[12]))), None);
-        assert_eq!(ranges.fact(0, &destroyed(1, 11)), None);
+        assert_eq!(ranges.on_event(0, &TraceEvent::Split { replica, left, right, is_leader: true }), None);
+        assert_eq!(ranges.on_event(0, &described(shard(1, "", "m", 2, 2, &[11, 12]))), None);
+        assert_eq!(ranges.on_event(1, &described(shard(1, "", "m", 3, 2, &[12]))), None);
+        assert_eq!(ranges.on_event(0, &destroyed(1, 11)), None);
         assert_eq!(ranges.model.shards.count(), 2);
     }
 
@@ -284,10 +285,10 @@ mod tests {
         let (left, right) = (shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 5, &[21, 22]));
         let halves = || {
             let mut ranges = Rig::<Ranges>::default();
-            ranges.fact(0, &opened(left.id, 11, 5, 0));
-            ranges.fact(1, &opened(right.id, 22, 5, 0));
+            ranges.on_event(0, &opened(left.id, 11, 5, 0));
+            ranges.on_event(1, &opened(right.id, 22, 5, 0));
             for half in [&left, &right] {
-                assert_eq!(ranges.fact(0, &described(half.clone())), None);
+                assert_eq!(ranges.on_event(0, &described(half.clone())), None);
             }
             ranges
         };
@@ -297,65 +298,65 @@ mod tests {
             left: shard(1, "", "", 1, version, &[11]),
             right: right.clone(),
         };
-        assert!(halves().fact(0, &described(shard(1, "", "", 1, 6, &[11]))).is_some(), "it grows without a merge");
-        assert!(halves().fact(0, &merged(3)).is_some(), "the version of the right keys goes back");
+        assert!(halves().on_event(0, &described(shard(1, "", "", 1, 6, &[11]))).is_some(), "it grows without a merge");
+        assert!(halves().on_event(0, &merged(3)).is_some(), "the version of the right keys goes back");
         let mut ranges = halves();
-        for fact in [TraceEvent::ShardMerging { shard: left.id, right: right.clone() }, destroyed(2, 21), merged(6)] {
-            assert_eq!(ranges.fact(0, &fact), None);
+        for event in [TraceEvent::ShardMerging { shard: left.id, right: right.clone() }, destroyed(2, 21), merged(6)] {
+            assert_eq!(ranges.on_event(0, &event), None);
         }
-        assert_eq!(ranges.fact(1, &described(shard(2, "m", "", 2, 5, &[22]))), None, "a late change of members");
+        assert_eq!(ranges.on_event(1, &described(shard(2, "m", "", 2, 5, &[22]))), None, "a late change of members");
         assert!(ranges.model.shards.count() == 1 && ranges.model.shards.lingering().is_some());
         let (epoch, lock) = (right.epoch.after_quorum_loss(), change(RowChangeCause::Lock, 0, NO_ROW, NO_ROW));
         let wrote = changed(right.id, 22, 9, RowChange { key: "x".into(), epoch, is_locked: true, ..lock });
-        assert!(ranges.fact(1, &wrote).is_some(), "it is back");
-        assert!(ranges.fact(0, &destroyed(1, 11)).is_some(), "a member of the living shard");
+        assert!(ranges.on_event(1, &wrote).is_some(), "it is back");
+        assert!(ranges.on_event(0, &destroyed(1, 11)).is_some(), "a member of the living shard");
     }
 
     #[test]
     fn a_replica_that_was_removed_lingers_until_it_is_destroyed() {
         let mut ranges = Rig::<Ranges>::default();
-        ranges.fact(0, &opened(SHARD, 11, 5, 0));
-        ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11, 12])));
+        ranges.on_event(0, &opened(SHARD, 11, 5, 0));
+        ranges.on_event(0, &described(shard(1, "", "", 1, 1, &[11, 12])));
         assert_eq!(ranges.model.shards.lingering(), None);
-        ranges.fact(1, &described(shard(1, "", "", 2, 1, &[12])));
+        ranges.on_event(1, &described(shard(1, "", "", 2, 1, &[12])));
         assert!(ranges.model.shards.lingering().is_some());
-        ranges.fact(0, &destroyed(1, 11));
+        ranges.on_event(0, &destroyed(1, 11));
         assert_eq!(ranges.model.shards.lingering(), None);
     }
 
     #[test]
     fn a_replica_whose_destruction_was_never_reported_does_not_linger() {
         let mut ranges = Rig::<Ranges>::default();
-        ranges.fact(0, &opened(SHARD, 11, 5, 0));
-        ranges.fact(1, &described(shard(1, "", "", 2, 1, &[12])));
+        ranges.on_event(0, &opened(SHARD, 11, 5, 0));
+        ranges.on_event(1, &described(shard(1, "", "", 2, 1, &[12])));
         assert!(ranges.model.shards.lingering().is_some());
         ranges.started(0);
         assert_eq!(ranges.model.shards.lingering(), None, "it is not on the disk");
-        ranges.fact(0, &opened(SHARD, 11, 5, 0));
+        ranges.on_event(0, &opened(SHARD, 11, 5, 0));
         assert!(ranges.model.shards.lingering().is_some(), "it is on the disk");
         ranges.started(0);
-        ranges.fact(0, &TraceEvent::Quarantined { shard: SHARD, replica: ReplicaId(11), reason: String::new() });
+        ranges.on_event(0, &TraceEvent::Quarantined { shard: SHARD, replica: ReplicaId(11), reason: String::new() });
         assert!(ranges.model.shards.lingering().is_some(), "it is on the disk, but unreadable");
     }
 
     #[test]
     fn overlaps_gaps_and_ghosts_are_reported() {
         let mut ranges = Rig::<Ranges>::default();
-        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
-        assert!(ranges.fact(0, &described(shard(2, "m", "", 1, 2, &[22]))).is_some(), "an overlap");
+        assert_eq!(ranges.on_event(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        assert!(ranges.on_event(0, &described(shard(2, "m", "", 1, 2, &[22]))).is_some(), "an overlap");
         let mut ranges = Rig::<Ranges>::default();
-        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
-        assert_eq!(ranges.fact(0, &described(shard(1, "", "m", 1, 2, &[11]))), None, "the rest may come");
+        assert_eq!(ranges.on_event(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        assert_eq!(ranges.on_event(0, &described(shard(1, "", "m", 1, 2, &[11]))), None, "the rest may come");
         assert!(ranges.check.time_passes().is_some(), "a gap");
         let mut ranges = Rig::<Ranges>::default();
-        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        assert_eq!(ranges.on_event(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
         for half in [shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 2, &[21])] {
-            assert_eq!(ranges.fact(0, &described(half)), None);
+            assert_eq!(ranges.on_event(0, &described(half)), None);
         }
         assert_eq!(ranges.check.time_passes(), None, "both halves were reported");
         let mut ranges = Rig::<Ranges>::default();
-        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
-        assert!(ranges.fact(0, &destroyed(1, 11)).is_some(), "a member is destroyed");
-        assert!(ranges.fact(0, &opened(SHARD, 11, 5, 0)).is_some(), "it comes back");
+        assert_eq!(ranges.on_event(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        assert!(ranges.on_event(0, &destroyed(1, 11)).is_some(), "a member is destroyed");
+        assert!(ranges.on_event(0, &opened(SHARD, 11, 5, 0)).is_some(), "it comes back");
     }
 }

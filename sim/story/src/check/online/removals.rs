@@ -21,23 +21,23 @@ impl Check for Removals {
         Past::Unknown
     }
 
-    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        let (shard, ranges) = model.copies.given_up(node, fact)?;
+    fn on_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
+        let (shard, ranges) = model.copies.given_up(node, event)?;
         let own = model.shards.newest(shard).or(model.shards.ended(shard)).map(|own| own.range.clone());
         let kept = Vec::from_iter(model.copies.orphans_on(node).iter().cloned().chain(own));
         let left = ranges.iter().flat_map(|range| range.subtract(kept.clone()));
-        judge(model, node, Some(shard), left)
+        check(model, node, Some(shard), left)
     }
 
     fn claim(&mut self, node: usize, claim: &ReadTraceEvent, model: &ClusterModel) -> Found {
         let ReadTraceEvent::OrphanedRangeDropped(served) = claim else { return None };
-        judge(model, node, None, model.copies.orphans_on(node).iter().filter_map(|kept| kept.intersection(served)))
+        check(model, node, None, model.copies.orphans_on(node).iter().filter_map(|kept| kept.intersection(served)))
     }
 }
 
 /// Checks that another copy exists when `node` deletes the rows of `ranges`. They belong to its replica of `shard`, or
 /// to an orphaned range if `shard` is `None`.
-fn judge(
+fn check(
     model: &ClusterModel,
     node: usize,
     shard: Option<ShardId>,
@@ -61,19 +61,21 @@ mod tests {
 
     #[test]
     fn a_replica_that_has_missed_a_split_leaves_a_copy_of_the_other_half() {
-        let is_last = |loses_half, keeps_remnant| {
+        let is_last = |loses_half, keeps_orphaned_range| {
             let mut removals = Rig::<Removals>::default();
-            removals.fact(0, &described(shard(1, "", "", 1, 1, &[1])));
-            removals.fact(1, &described(shard(1, "", "m", 1, 2, &[1])));
-            removals.fact(2, &described(shard(2, "m", "", 1, 2, &[2])));
+            removals.on_event(0, &described(shard(1, "", "", 1, 1, &[1])));
+            removals.on_event(1, &described(shard(1, "", "m", 1, 2, &[1])));
+            removals.on_event(2, &described(shard(2, "m", "", 1, 2, &[2])));
             if loses_half {
-                removals.lost_folder(2);
+                removals.lost_data_dir(2);
             }
-            if keeps_remnant {
-                removals
-                    .fact(0, &TraceEvent::OrphanedRangeKept { range: KeyRange { start: "m".into(), end: Vec::new() } });
+            if keeps_orphaned_range {
+                removals.on_event(
+                    0,
+                    &TraceEvent::OrphanedRangeKept { range: KeyRange { start: "m".into(), end: Vec::new() } },
+                );
             }
-            let by_removal = removals.fact(0, &destroyed(1, 1));
+            let by_removal = removals.on_event(0, &destroyed(1, 1));
             let dropped = ReadTraceEvent::OrphanedRangeDropped(KeyRange::all());
             (by_removal.is_some(), removals.check.claim(0, &dropped, &removals.model).is_some())
         };

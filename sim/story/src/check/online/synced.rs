@@ -20,8 +20,8 @@ pub struct Synced(BTreeMap<(ShardId, ReplicaId), LastIndexByTerm>);
 type LastIndexByTerm = BTreeMap<u64, u64>;
 
 impl Check for Synced {
-    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
-        match *fact {
+    fn on_event(&mut self, Seen { node, event, .. }: Seen) -> Found {
+        match *event {
             TraceEvent::LogPersisted { shard, replica, index, term, .. } => {
                 let last = self.0.entry((shard, replica)).or_default().entry(term).or_default();
                 *last = index.max(*last);
@@ -72,11 +72,11 @@ mod tests {
         let committed = TraceEvent::Committed { shard, replica: ReplicaId(1), index: 8, term: 7, voters };
         let mut synced = Rig::<Synced>::default();
         // A shorter log, a longer one of an earlier leader, and a learner.
-        for fact in [logged(1, 8, 7), logged(2, 7, 7), logged(3, 9, 6), logged(4, 8, 7)] {
-            synced.fact(0, &fact);
+        for event in [logged(1, 8, 7), logged(2, 7, 7), logged(3, 9, 6), logged(4, 8, 7)] {
+            synced.on_event(0, &event);
         }
-        assert!(synced.fact(0, &committed).is_some());
-        synced.fact(0, &logged(2, 8, 7));
-        assert_eq!(synced.fact(0, &committed), None);
+        assert!(synced.on_event(0, &committed).is_some());
+        synced.on_event(0, &logged(2, 8, 7));
+        assert_eq!(synced.on_event(0, &committed), None);
     }
 }

@@ -18,8 +18,8 @@ pub struct Users {
 }
 
 impl Check for Users {
-    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        match *fact {
+    fn on_event(&mut self, Seen { node, event, model, .. }: Seen) -> Found {
+        match *event {
             TraceEvent::UserListSent { applied, hash, .. } => drop(self.sent.entry(hash).or_default().insert(applied)),
             // The node's data directory has a list that was sent before the trace began.
             TraceEvent::UserListApplied { hash }
@@ -34,7 +34,7 @@ impl Check for Users {
         None
     }
 
-    fn lost_folder(&mut self, node: usize) {
+    fn lost_data_dir(&mut self, node: usize) {
         self.known.remove(&node);
     }
 }
@@ -62,8 +62,8 @@ mod tests {
     use crate::check::online::tests::Rig;
 
     fn learns(users: &mut Rig<Users>, term: u64, applied: u64, hash: u64) -> Found {
-        users.fact(0, &TraceEvent::UserListSent { term, applied, hash });
-        users.fact(1, &TraceEvent::UserListApplied { hash })
+        users.on_event(0, &TraceEvent::UserListSent { term, applied, hash });
+        users.on_event(1, &TraceEvent::UserListApplied { hash })
     }
 
     #[test]
@@ -75,7 +75,7 @@ mod tests {
         assert!(learns(&mut users, 7, 25, 2).is_some(), "a new leader has not applied its log");
         assert_eq!(learns(&mut users, 7, 40, 3), None);
         assert!(
-            users.fact(1, &TraceEvent::UserListApplied { hash: User::hash_all(&[]) }).is_some(),
+            users.on_event(1, &TraceEvent::UserListApplied { hash: User::hash_all(&[]) }).is_some(),
             "a restart forgets them"
         );
     }

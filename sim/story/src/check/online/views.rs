@@ -148,10 +148,10 @@ mod tests {
 
     /// Checks `claims` against a history in which `k` gets version 1 with a TTL at index 6, and a range deletion
     /// removes it at index 8.
-    fn judge(claims: &[ReadTraceEvent]) -> Option<String> {
+    fn check(claims: &[ReadTraceEvent]) -> Option<String> {
         let mut views = Rig::<Views>::default();
-        views.fact(0, &changed(SHARD, 1, 6, change(WRITE, 0, NO_ROW, value(1))));
-        views.fact(0, &all_deleted(8));
+        views.on_event(0, &changed(SHARD, 1, 6, change(WRITE, 0, NO_ROW, value(1))));
+        views.on_event(0, &all_deleted(8));
         claims.iter().find_map(|claim| views.check.claim(1, claim, &views.model)).map(|(_, why)| why)
     }
 
@@ -164,7 +164,7 @@ mod tests {
         let row = vec![("k".into(), ObservedKeyState { version: Some(1), is_locked: false })];
         for (applied, has_row) in [(5, false), (6, true), (7, true), (8, false)] {
             let read = |has_row| {
-                judge(&[ReadTraceEvent::Read(at(applied), KeyRange::all(), if has_row { row.clone() } else { vec![] })])
+                check(&[ReadTraceEvent::Read(at(applied), KeyRange::all(), if has_row { row.clone() } else { vec![] })])
             };
             assert!(read(has_row).is_none() && read(!has_row).is_some(), "index {applied}");
         }
@@ -178,8 +178,8 @@ mod tests {
             remaining: KeyRange::all(),
             is_done,
         };
-        assert!(judge(&[step(6, false), step(7, true)]).is_some());
-        assert_eq!(judge(&[ReadTraceEvent::TtlOrLockFound("k".into()), step(6, false), step(7, true)]), None);
-        assert_eq!(judge(&[step(5, false), step(7, true)]), None);
+        assert!(check(&[step(6, false), step(7, true)]).is_some());
+        assert_eq!(check(&[ReadTraceEvent::TtlOrLockFound("k".into()), step(6, false), step(7, true)]), None);
+        assert_eq!(check(&[step(5, false), step(7, true)]), None);
     }
 }

@@ -27,10 +27,10 @@ pub struct Events {
 }
 
 /// An event.
-#[allow(clippy::large_enum_variant, reason = "nearly all are facts")]
+#[allow(clippy::large_enum_variant, reason = "nearly all are trace events")]
 pub(super) enum What {
     /// A node reported a trace event.
-    Fact(usize, TraceEvent),
+    Node(usize, TraceEvent),
     /// The description of an event in the simulated world.
     World(String),
 }
@@ -44,15 +44,15 @@ pub(super) struct Fault {
 
 impl Events {
     /// Records a trace event of `node`.
-    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
-        match fact {
+    pub(super) fn on_event(&mut self, node: usize, at: Duration, event: &TraceEvent) {
+        match event {
             TraceEvent::DescriptorChanged { replica, shard, .. } => self.learn(node, at, *replica, [shard]),
             TraceEvent::Split { replica, left, right, .. } => self.learn(node, at, *replica, [left, right]),
             TraceEvent::Merged { replica, left, .. } => self.learn(node, at, *replica, [left]),
             _ => {}
         }
-        if is_kept(fact) {
-            self.keep(at, What::Fact(node, fact.clone()));
+        if is_kept(event) {
+            self.keep(at, What::Node(node, event.clone()));
         }
     }
 
@@ -102,10 +102,10 @@ impl Events {
 }
 
 /// Returns whether reports may show `fact`. The other events are too frequent, or explain nothing.
-fn is_kept(fact: &TraceEvent) -> bool {
-    !fact.is_per_request()
+fn is_kept(event: &TraceEvent) -> bool {
+    !event.is_per_request()
         && !matches!(
-            fact,
+            event,
             TraceEvent::EntryApplied { .. }
                 | TraceEvent::ChunkStaged { .. }
                 | TraceEvent::VoteAboutToPersist { .. }

@@ -188,8 +188,8 @@ impl Reporter {
         }
     }
 
-    pub(super) fn fact(&self, node: usize, at: Duration, fact: &TraceEvent) {
-        lock(&self.0).events_at(at).fact(node, at, fact);
+    pub(super) fn on_event(&self, node: usize, at: Duration, event: &TraceEvent) {
+        lock(&self.0).events_at(at).on_event(node, at, event);
     }
 
     /// Takes the violations, and the story of the events that led to the first one. `explain` may add to each message.

@@ -75,7 +75,7 @@ impl Events {
             candidates.push(Candidate { at: fault.at, far, text: format!("fault {}", named(&fault.text)) });
         }
         let votes = violation.invariant == Invariant::Election;
-        let is_vote = |what: &What| matches!(what, What::Fact(_, TraceEvent::Voted { .. }));
+        let is_vote = |what: &What| matches!(what, What::Node(_, TraceEvent::Voted { .. }));
         let is_shown = |what: &What| (votes || !is_vote(what)) && flusher(what).is_none();
         candidates.extend(self.flushes(violation, &scene));
         let mut known = Known::default();
@@ -138,7 +138,7 @@ impl Events {
     /// Returns the nodes that have had a replica of one of these shards.
     fn nodes_of(&self, shards: &BTreeSet<ShardId>) -> BTreeSet<usize> {
         let had = self.kept.iter().filter_map(|(_, what)| match what {
-            What::Fact(node, TraceEvent::ReplicaOpened { shard, .. }) if shards.contains(shard) => Some(*node),
+            What::Node(node, TraceEvent::ReplicaOpened { shard, .. }) if shards.contains(shard) => Some(*node),
             _ => None,
         });
         had.collect()
@@ -155,8 +155,8 @@ impl Events {
 
 /// Returns the node of an event if the event is a step of a flush.
 fn flusher(what: &What) -> Option<usize> {
-    let What::Fact(node, TraceEvent::Disk(fact)) = what else { return None };
-    matches!(fact, DiskEvent::FlushStarted(_) | DiskEvent::Flushed(_) | DiskEvent::CommitBypassedWal(_))
+    let What::Node(node, TraceEvent::Disk(event)) = what else { return None };
+    matches!(event, DiskEvent::FlushStarted(_) | DiskEvent::Flushed(_) | DiskEvent::CommitBypassedWal(_))
         .then_some(*node)
 }
 
@@ -256,8 +256,8 @@ mod tests {
     fn two_shards() -> Events {
         let mut events = Events::default();
         for (id, start, end) in [(1, "", "m"), (2, "m", "")] {
-            events.fact(id as usize, secs(0), &opened(ShardId(id), 1, 5, 0));
-            events.fact(id as usize, secs(0), &described(shard(id, start, end, 1, 1, &[11 * id])));
+            events.on_event(id as usize, secs(0), &opened(ShardId(id), 1, 5, 0));
+            events.on_event(id as usize, secs(0), &described(shard(id, start, end, 1, 1, &[11 * id])));
         }
         events
     }
@@ -269,7 +269,7 @@ mod tests {
             events.fault(secs(at), secs(lasts), text.into());
         }
         for (node, at) in [(1, 5), (2, 5), (1, 12)] {
-            events.fact(node, secs(at), &won(node as u64, 1, at));
+            events.on_event(node, secs(at), &won(node as u64, 1, at));
             events.world(secs(at), format!("node{node} starts"));
         }
         let event = |second: u64, process, event_type, f, value: Option<&str>| {
@@ -307,7 +307,7 @@ mod tests {
     fn only_the_closest_events_are_shown_and_a_fault_always() {
         let mut events = two_shards();
         events.fault(secs(1), secs(1), "kill: node1".into());
-        (2..200).for_each(|at| events.fact(1, secs(at), &won(1, 1, at)));
+        (2..200).for_each(|at| events.on_event(1, secs(at), &won(1, 1, at)));
         let violation = Violation::new(Invariant::Applied, secs(150), "shard-1: replica-1 differs".into());
         let story = events.story(&violation);
         assert_eq!(story.lines.len(), LINES_MAX);
@@ -324,8 +324,8 @@ mod tests {
         for (at, text) in [(99, "kill: node1"), (101, "kill: node2")] {
             events.fault(secs(at), secs(0), text.into());
         }
-        events.fact(1, secs(100), &destroyed(1, 77));
-        (110..200).for_each(|at| events.fact(1, secs(at), &won(1, 1, at)));
+        events.on_event(1, secs(100), &destroyed(1, 77));
+        (110..200).for_each(|at| events.on_event(1, secs(at), &won(1, 1, at)));
         let violation = Violation::new(Invariant::Ranges, secs(200), "replica-77 of shard-1 is back".into());
         let story = events.story(&violation);
         for there in ["fault kill: node1", "node1: replica 77 of shard 1 is destroyed"] {
@@ -340,7 +340,7 @@ mod tests {
         events.healed(secs(2));
         events.fault(secs(3), secs(0), "last".into());
         let (shard, replica) = (ShardId(1), ReplicaId(1));
-        events.fact(1, secs(4), &TraceEvent::Voted { shard, replica, term: 7, vote: ReplicaId(2) });
+        events.on_event(1, secs(4), &TraceEvent::Voted { shard, replica, term: 7, vote: ReplicaId(2) });
         let story = |invariant| events.story(&Violation::new(invariant, secs(5), "shard-1 on node1".into()));
         let election = story(Invariant::Election);
         assert!(texts(&election).contains(&"node1: replica 1 of shard 1 votes for replica 2 in term 7"));

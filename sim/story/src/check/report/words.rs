@@ -16,16 +16,16 @@ impl Known {
     pub(super) fn describe(&mut self, what: &What) -> Option<String> {
         match what {
             What::World(text) => Some(text.clone()),
-            What::Fact(_, TraceEvent::Decision(DecisionKind::OperatorEnd, text)) if text.ends_with("operator done") => {
+            What::Node(_, TraceEvent::Decision(DecisionKind::OperatorEnd, text)) if text.ends_with("operator done") => {
                 None
             }
-            What::Fact(node, TraceEvent::Decision(_, text)) => Some(format!("Prophet on node{node}: {text}")),
-            What::Fact(node, fact) => self.describe_fact(fact).map(|text| format!("node{node}: {text}")),
+            What::Node(node, TraceEvent::Decision(_, text)) => Some(format!("Prophet on node{node}: {text}")),
+            What::Node(node, event) => self.describe_event(event).map(|text| format!("node{node}: {text}")),
         }
     }
 
-    fn describe_fact(&mut self, fact: &TraceEvent) -> Option<String> {
-        let text = match fact {
+    fn describe_event(&mut self, event: &TraceEvent) -> Option<String> {
+        let text = match event {
             TraceEvent::DescriptorChanged { shard, .. } => return self.learn(shard),
             TraceEvent::Split { left, right, .. } => {
                 let is_news = self.learn(left).is_some() | self.learn(right).is_some();
@@ -77,7 +77,7 @@ impl Known {
             TraceEvent::OrphanedRangeKept { range } => format!("keeps its rows of {}", show::range(range)),
             TraceEvent::RecoveryForced { range, .. } => format!("{} go on without their majority", show::range(range)),
             TraceEvent::UserListApplied { hash } => format!("knows the list of users {hash:016x}"),
-            fact => format!("{fact:?}"),
+            event => format!("{event:?}"),
         };
         Some(text)
     }
