@@ -70,6 +70,8 @@ impl<G: Cluster> Worker<G> {
     /// Makes calls from several tasks at once, so that the client batches them.
     pub async fn run_batch(&mut self, keys: &Keys) {
         let (client, cluster) = (self.program(false), self.client.cluster.clone());
+        let is_calm = &|| cluster.record().observer.model().is_calm_since(cluster.now());
+        let was_calm = is_calm();
         let mut tasks = Vec::new();
         for task in 0..TASKS {
             let slot = task % KEYS;
@@ -80,7 +82,8 @@ impl<G: Cluster> Worker<G> {
                     let exchange = call(cluster, client, &keys[slot].name, &action).await;
                     let has_failed = exchange.outcome.is_err();
                     ended.push((exchange, vec![(slot, action)]));
-                    if has_failed {
+                    // A client from before the calm may have a timeout that no cluster can meet.
+                    if has_failed || is_calm() != was_calm {
                         break;
                     }
                 }
