@@ -44,7 +44,12 @@ pub(super) const KEYSPACE: Scenario = Scenario {
         }
         draft.short_faults(pace)
     },
-    audits: &["etcd revisions", "etcd keyspaces split", "etcd leases that have outlasted a move"],
+    audits: &[
+        "etcd revisions",
+        "etcd keyspaces split",
+        "etcd keyspaces restored in place",
+        "etcd leases that have outlasted a move",
+    ],
 };
 
 /// One node falls behind a short log again and again, and serves reads while snapshots replace its rows.

@@ -149,7 +149,7 @@ async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
         join_all((0..readers).map(|number| requests::read_at_laggards(caller("reader", number), end_at))),
         faults::inject(caller("nemesis", 0), &plan),
         racer::delete_until_reserved(caller("racer", 1), left_over, end_at),
-        OptionFuture::from(knobs.restores_keyspace.then(|| tools::restore(caller("restorer", 0), plan.heal_at))),
+        OptionFuture::from(knobs.restores_keyspace.then(|| tools::restore(caller("restorer", 0), &plan))),
     )
     .await;
     watchers

@@ -20,8 +20,10 @@ use super::{
 };
 use crate::{
     check::Invariant,
+    client::BACK_OFF,
     cluster::{Cluster, TIMEOUT, call::Call, login},
     knobs::millis,
+    plan::Plan,
 };
 
 /// Name and token of the second user.
@@ -32,6 +34,8 @@ const PACE: Pace = Pace { rate: None, page_bytes: 64 << 10 };
 /// The restore keeps retrying for longer than the faults of a run last.
 const TRIES: Tries = Tries { in_flight: 4, give_up: Duration::from_secs(90) };
 const FOLDER: &str = "/keyspace";
+/// How long after the end of the plan a restore may still begin, if faults have delayed its backup.
+const LATE_BY_MAX: Duration = Duration::from_secs(5);
 
 /// Adds a user who shares the other clients' keyspace, and sends requests as that user.
 pub async fn share(mut caller: Caller, end_at: Duration) {
@@ -76,22 +80,31 @@ async fn stay_within_prefixes(mut caller: Caller, mut user: Value) {
 }
 
 /// Backs up the cluster, and a little later replaces the keyspace with that backup.
-pub async fn restore(caller: Caller, heal_at: Duration) {
+pub async fn restore(caller: Caller, plan: &Plan) {
     let mut caller = caller.with_long_timeout();
     let (world, env) = (&caller.world.clone(), &caller.env.clone());
     let nodes = Vec::from_iter((0..world.knobs().nodes).map(|node| world.client_address(node)));
-    world.sleep_until(caller.rng.duration(heal_at / 4, heal_at / 2)).await;
-    let first = caller.history.lock().newest;
-    if first <= 1 || back_up(env, &nodes, Path::new(FOLDER), PACE, Moments::One, |_| {}).await.is_err() {
-        return;
-    }
-    let backup =
-        Backup::open(&env.shared_disk(), Path::new(FOLDER)).expect("the disk of the administrator has no faults");
-    // A read after the backup gives an upper bound on the backup's revision.
-    let Ok(after) = caller.range(RangeRequest { count_only: true, ..all_keys() }).await else { return };
-    let backed_up = first..=after.header.unwrap_or_default().revision;
-    caller.think(millis(2000)).await;
-    if world.now() >= heal_at || !backup.has_keyspaces() {
+    // A restore refuses requests for a while, which the calm at the end of a trial does not allow.
+    let latest = if plan.is_trial(world.knobs()) { plan.heal_at } else { plan.end_at + LATE_BY_MAX };
+    world.sleep_until(caller.rng.duration(plan.heal_at / 5, plan.heal_at / 2)).await;
+    let (backup, backed_up) = loop {
+        let (first, folder) = (caller.history.lock().newest, format!("{FOLDER}-{}", world.now().as_millis()));
+        if first > 1
+            && back_up(env, &nodes, Path::new(&folder), PACE, Moments::One, |_| {}).await.is_ok()
+            // A read after the backup gives an upper bound on the backup's revision.
+            && let Ok(after) = caller.range(RangeRequest { count_only: true, ..all_keys() }).await
+        {
+            let backup = Backup::open(&env.shared_disk(), Path::new(&folder));
+            let backup = backup.expect("the disk of the administrator has no faults");
+            break (backup, first..=after.header.unwrap_or_default().revision);
+        }
+        if world.now() >= latest {
+            return;
+        }
+        world.sleep(BACK_OFF.1).await;
+    };
+    caller.think(millis(1000)).await;
+    if world.now() >= latest || !backup.has_keyspaces() {
         return;
     }
     let (began, title) = (world.now(), if world.knobs().has_users { login::NAME } else { "default" });
@@ -101,6 +114,7 @@ pub async fn restore(caller: Caller, heal_at: Duration) {
     let Some(Ok(done)) = outcomes.into_iter().flatten().next() else { return };
     let revision = done.rsplit(' ').next().and_then(|last| last.parse().ok()).expect("the sentence ends with it");
     let ended = world.now();
+    world.record().count("etcd keyspaces restored in place", 1);
     let read = caller.range(RangeRequest { revision, ..all_keys() }).await.ok();
     let keys = read.map(|read| read.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect());
     let mut history = caller.history.lock();
