@@ -224,12 +224,14 @@ fn a_compaction_cures_a_disk_that_is_full_of_history_also_after_a_restart() {
     });
     // A start gives a little space back, after which the node rightly takes writes and has no alarm.
     fill_with_history(&node);
+    let client = etcd::Client::at(&address, None);
     within("a heartbeat raises the alarm", || {
+        // A flush may still free some space before the next heartbeat, so keep writing.
+        let _ = client.put("one", vec![7; MB / 2]);
         call(&address, "maintenance/status", json!({})).unwrap()["errors"].to_string().contains("alarm:NOSPACE")
     });
     assert_eq!(call(&address, "kv/deleterange", json!({ "key": "b25l" })).unwrap()["deleted"], "1");
     call(&address, "kv/compaction", json!({ "revision": revision(&node) })).unwrap();
-    let client = etcd::Client::at(&address, None);
     within("writes are taken again", || (0..20).all(|_| client.put("one", vec![8; MB / 2]).is_ok()));
     within("the alarm ends", || call(&address, "maintenance/alarm", json!({})).unwrap()["alarms"].is_null());
 }
