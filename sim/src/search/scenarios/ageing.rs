@@ -1,5 +1,7 @@
 //! Minutes pass in a cluster without faults.
 
+use matrixkv::config::Config;
+
 use super::Scenario;
 use crate::{
     knobs::{Clients, millis},
@@ -15,6 +17,8 @@ pub(super) const AGEING: Scenario = Scenario {
         let knobs = &mut draft.knobs;
         (knobs.shards, knobs.quiet_after_ticks, knobs.tick) = (1, 2, millis(100));
         (knobs.store_heartbeat, knobs.shard_heartbeat) = (millis(1000), millis(1000));
+        // Each request must succeed, and a split of the shard on a cold disk can take longer than the short deadlines.
+        knobs.request_deadline = Config::default().limits.request_deadline;
         knobs.workloads.insert(Clients::Leases);
         knobs.set(Ttls { ages: true, ..Ttls::default() });
         draft.no_faults()
