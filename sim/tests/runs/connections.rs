@@ -56,3 +56,15 @@ fn an_isolated_node_lists_shards_without_waiting_for_each_member() {
         text_must_hold(seed, text);
     }
 }
+
+/// Calls for a dead node reach another one, whose confirmation of a changed user must not count for it.
+#[test]
+fn no_node_confirms_a_change_of_users_for_another() {
+    let text = "heal-at = '7s'\nend-at = '8s'\nfault = [\
+        { at = '3s', fault = 'names-swap', nodes = [2, 3], lasts = '4s' },\
+        { at = '3.1s', fault = 'kill', node = 'node3', down = '4s' }]\n\
+        [knobs]\nnodes = 4\nclients = 1\nload-factor = 10\nhas-users = true\nchanges-users = true";
+    for seed in 0..3 {
+        at_least(&text_must_hold(seed, text), "users changed", 1);
+    }
+}

@@ -4,7 +4,7 @@
 //! The client listens on no address, and its messages carry no store id, so no node mistakes it for a replica.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, Mutex},
     time::Duration,
@@ -16,7 +16,7 @@ use matrixkv_base::{
     types::{ClusterId, Incarnation, NodeToken, StoreId},
     wire::{Body, KnownClusterMetadata, Request, Response},
 };
-use matrixkv_env::{Channel, Identity, NetworkEvent, NetworkSetup, Platform, SharedNodeIdentity, Transport};
+use matrixkv_env::{Channel, Identity, NetworkEvent, NetworkSetup, Platform, ReplyPath, SharedNodeIdentity, Transport};
 use tokio::sync::mpsc;
 
 use crate::router::{AddressBook, ProphetClient, Router, RpcClient};
@@ -51,9 +51,18 @@ impl NonMemberRpcClient {
         let rpc = RpcClient::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
         let calls = rpc.clone();
         env.spawn("receive answers", async move {
+            let mut addresses_by_node = BTreeMap::new();
             while let Some(event) = events.recv().await {
                 match event {
-                    NetworkEvent::Message { via, body: Body::Response { call, response }, .. } => {
+                    NetworkEvent::Message { sender, via, body: Body::Response { call, mut response }, .. } => {
+                        // While DNS names are stale, one node may respond at two addresses. It must not vouch for both.
+                        if let (Response::DataDirVersion(_), ReplyPath::OutboundConnection { address, .. }) =
+                            (&response, &via)
+                            && addresses_by_node.entry(sender.identity.node).or_insert_with(|| address.clone())
+                                != address
+                        {
+                            response = Response::NoResponse;
+                        }
                         calls.on_response(&via, call, response);
                     }
                     NetworkEvent::PeerLost { channel, address, writes } => {

@@ -212,6 +212,15 @@ impl Dispatcher {
         }
     }
 
+    /// Returns whether `sender` has responded at the address of another store, as it does while DNS names are stale.
+    /// A node that is not in the address book passes, since it may have replaced the store at that address.
+    fn is_at_wrong_address(&self, sender: &EnvelopeSender, via: &ReplyPath) -> bool {
+        let ReplyPath::OutboundConnection { channel, address } = via else { return false };
+        let (address_book, node) = (self.context.address_book(), sender.identity.node);
+        address_book.stores.values().any(|store| store.node == node)
+            && !address_book.nodes_at(*channel, address).any(|expected| expected == node)
+    }
+
     /// Routes a message that has passed fencing (the check for stale or removed senders) to its handler.
     fn deliver(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
         // A sealed node (a single node with users but no TLS) rejects messages from other nodes. Do that only after the
@@ -241,7 +250,11 @@ impl Dispatcher {
             (Channel::Member, Body::MemberReplaced(id)) => {
                 self.prophet.send(prophet::Input::MemberReplacedNotice(id));
             }
-            (_, Body::Response { call, response }) => self.context.router.rpc().on_response(&via, call, response),
+            (_, Body::Response { call, response }) => {
+                let is_misdirected = is_about_its_sender(&response) && self.is_at_wrong_address(&sender, &via);
+                let response = if is_misdirected { Response::NoResponse } else { response };
+                self.context.router.rpc().on_response(&via, call, response);
+            }
             (channel, Body::Request { call, request }) => self.on_request(channel, sender, via, call, request),
             (Channel::Bulk, Body::SnapshotChunk(chunk)) => {
                 self.store_mailbox.send(store::Input::SnapshotChunk(chunk));
@@ -625,4 +638,10 @@ impl Dispatcher {
             }
         }
     }
+}
+
+/// Returns whether `response` describes the node that sent it, but does not name that node. Its caller could not tell
+/// if another node had responded, and would for example count one node's word for two.
+fn is_about_its_sender(response: &Response) -> bool {
+    matches!(response, Response::Disk(_) | Response::HasPolicyVersion(_) | Response::ConsistentSnapshot(_))
 }

@@ -25,7 +25,7 @@ use crate::{
         login::{NAME, TOKEN},
     },
     knobs::{pick, seeded_rng},
-    world::World,
+    world::{State, World},
 };
 
 /// The prefixes that users may write. Some contain others, and one is a whole key.
@@ -141,6 +141,7 @@ impl Users {
         let may_be_missing = self.accounts().users[user].since(began).any(Option::is_none);
         let may_exist = self.accounts().users[user].since(began).any(Option::is_some);
         let number = self.accounts().users[user].begin(account.clone(), began);
+        let down = Vec::from_iter(world.nodes_in(State::Down).into_iter().map(|node| (node, world.incarnation(node))));
         let called = call.to(world, node).await;
         let (fate, mut accounts) = (called.fate(world.now()), self.accounts());
         accounts.users[user].end(number, fate);
@@ -161,6 +162,9 @@ impl Users {
             // In an older cluster, the node responds once it knows the change itself, or at its deadline.
             None => *other == node && now - began < world.knobs().request_deadline / 2,
         };
+        for (other, _) in down.iter().filter(|(other, run)| knows(other) && world.incarnation(*other) == *run) {
+            self.violation(format!("node{other} is down, and node{node} answers {call} with {called}"));
+        }
         for other in (0..world.knobs().nodes).filter(knows).filter(|other| !world.may_have_forgotten(*other)) {
             let least = accounts.least(other, user, Duration::ZERO);
             accounts.observe(other, user, least, |known| known == account.as_ref()).expect("the change itself fits");
