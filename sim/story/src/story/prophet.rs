@@ -189,7 +189,7 @@ impl Cluster {
     pub(super) fn change(&mut self, id: u64, key: &str, what: &str, on: u64) {
         let Some(shard) = self.route(id, key.as_bytes()).map(|route| route.shard) else { return };
         let step = match (what, shard.peer_on(StoreId(on)).copied()) {
-            ("add", None) => {
+            ("add", None) if self.nodes.contains_key(&on) => {
                 ShardStep::PutPeer(Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(on, PeerRole::Learner) })
             }
             ("promote", Some(peer)) if peer.role == PeerRole::Learner => {
