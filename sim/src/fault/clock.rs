@@ -164,7 +164,9 @@ impl FaultType for WallClockStep {
         let world = &site.cluster;
         Self::correct_all(world).await;
         let node = world.resolve(self.node).ok_or(skip::NO_LEADER)?;
-        if world.fewest_replicas() < 3 {
+        // The shards of a new cluster have a single voter at first.
+        let voters = world.model().shards.descriptors().iter().map(|shard| shard.voters().count()).min();
+        if world.fewest_replicas() < 3 || voters < Some(3) {
             return Err("with fewer than three replicas, a shard has to trust each wall clock");
         }
         world.wall_clock(node).set_error_millis(i64::from(self.seconds) * 1000);
