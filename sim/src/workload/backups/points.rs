@@ -14,7 +14,7 @@ use madsim::task::{JoinHandle, spawn};
 use matrixkv::{
     client::Client as Program,
     env::{Platform, within},
-    types::{KeyRange, Rng},
+    types::{ClusterVersion, KeyRange, Rng},
     wire::ConsistentSnapshotId,
 };
 use matrixkv_backup::{
@@ -109,7 +109,8 @@ impl Series {
         let mut last_error = String::new();
         loop {
             world.sleep_until(next_time(world, rng)).await;
-            if rng.chance(0.1) {
+            // Before this version a point has no other clock by which to age TTLs, as docs/upgrades.md says.
+            if rng.chance(0.1) && world.knobs().all_know(ClusterVersion::RELEASE_0_2_0) {
                 self.wall_clock.set_error_millis(self.wall_clock.error_millis() + CLOCK_STEP);
             }
             let began = world.now();
