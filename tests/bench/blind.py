@@ -17,6 +17,8 @@ BUGS = 24
 RAN = "blind bug ran"
 # The rows of the table, in CPU seconds. The last one is the budget of a bug.
 LIMITS = [15, 60, 120, 180]
+# Each bug has its own seeds. Otherwise the few runs that fit into one budget would decide the whole result.
+SEEDS_PER_BUG = 1009
 
 
 @dataclass
@@ -79,7 +81,7 @@ def hunt(simulator: str, bug: int | str, first_seed: int, budget: int = LIMITS[-
 
 def measure(simulator: str, first_seed: int) -> str:
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        results = list(pool.map(lambda bug: hunt(simulator, bug, first_seed), range(1, BUGS + 1)))
+        results = list(pool.map(lambda n: hunt(simulator, n + 1, first_seed + SEEDS_PER_BUG * n), range(BUGS)))
     rows = [f"| CPU seconds of `hunt` | bugs of {BUGS} that have run | bugs found |", "|---|---|---|"]
     for limit in LIMITS:
         ran = sum(result.ran is not None and result.ran <= limit for result in results)

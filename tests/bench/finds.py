@@ -12,8 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 import blind
 
 BUDGET = 30
-# Each bug has its own seeds. Otherwise the dozen runs that fit into the budget would decide the whole comparison.
-SEEDS_PER_BUG = 1009
 
 
 def main() -> None:
@@ -22,7 +20,7 @@ def main() -> None:
     old, new, first_seed, *bugs = sys.argv[1:]
 
     def hunt_with_both(index: int) -> list[float | None]:
-        seed = int(first_seed) + SEEDS_PER_BUG * index
+        seed = int(first_seed) + blind.SEEDS_PER_BUG * index
         return [blind.hunt(simulator, bugs[index], seed, BUDGET).found for simulator in (old, new)]
 
     print("| bug | old, CPU seconds | new, CPU seconds |\n|---|---|---|")
