@@ -19,6 +19,9 @@ use crate::{
 /// How many times per election timeout the set of peer stores is recomputed.
 const PEER_REFRESHES_PER_ELECTION_TIMEOUT: u64 = 2;
 
+/// The number of election timeouts between two calls of [`Store::remind_silent_stores`].
+const ELECTION_TIMEOUTS_PER_REMINDER: u64 = 10;
+
 /// Tracks the liveness of the stores that share a shard with this one.
 #[derive(Default)]
 pub(super) struct PeerStoreLiveness {
@@ -120,6 +123,30 @@ impl Store {
                 self.with_each_active_group(|group| wake_if_affected(group, store, WakeReason::PeerStoreLost));
             }
         }
+        if ticks.is_multiple_of(timeout * ELECTION_TIMEOUTS_PER_REMINDER) {
+            self.remind_silent_stores();
+        }
+    }
+
+    /// For each silent store, wakes one quiesced leader whose replica on that store has acknowledged nothing.
+    ///
+    /// That replica may not exist, because its store has missed a split. The store may then know of no shard that it
+    /// shares with this one, and stay silent although it is back. The leader's heartbeat creates the replica, and its
+    /// response wakes the other groups.
+    fn remind_silent_stores(&mut self) {
+        let mut left = self.peers.liveness.silent_stores.clone();
+        if left.is_empty() {
+            return;
+        }
+        self.with_each_active_group(|group| {
+            let peers = group.machine().map_or(&[][..], |machine| &machine.shard().peers);
+            let mut unheard = peers.iter().filter(|peer| group.has_acknowledged_nothing(peer.replica));
+            let must_wake = group.is_quiesced() && unheard.any(|peer| left.remove(&peer.store));
+            if must_wake {
+                group.wake();
+            }
+            must_wake
+        });
     }
 
     fn alive_message(&self, to: StoreId) -> Send {

@@ -247,7 +247,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// On a leader: returns whether `replica` has not acknowledged any entry yet.
-    fn has_acknowledged_nothing(&self, replica: ReplicaId) -> bool {
+    pub fn has_acknowledged_nothing(&self, replica: ReplicaId) -> bool {
         self.is_leader() && self.raft.prs().get(replica.0).is_some_and(|progress| progress.matched == 0)
     }
 
