@@ -47,7 +47,7 @@ pub fn simulate<T>(setup: Setup, test: impl AsyncFnOnce(&Cluster) -> T) -> Resul
 
 /// A simulated cluster of etcd layers. Its nodes are numbered from zero.
 pub struct Cluster {
-    world: Arc<World>,
+    pub(crate) world: Arc<World>,
 }
 
 impl Cluster {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use matrixkv_etcd::{
     Message,
-    proto::{KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest},
+    proto::{Event, KeyValue, LockResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchResponse},
     rows::{self, Head, LogRow, encode_key_row_value},
 };
 
@@ -21,6 +21,8 @@ pub(crate) struct Oracle {
     mark: i64,
     /// The history of each key: the revisions that changed it, each with the new contents.
     keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
+    /// All events in the order of the log, without their previous values.
+    events: Vec<Event>,
     /// For each lease, the latest deadline promised to its holder, and the time at which its row was deleted.
     promised: BTreeMap<i64, Duration>,
     ended: BTreeMap<i64, Duration>,
@@ -90,6 +92,7 @@ impl Oracle {
         };
         let parts = (0..row.parts.len()).filter_map(part).map(|part| LogRow::decode(part).expect("a part"));
         for event in parts.flat_map(|part| part.events).chain(row.events.clone()) {
+            self.events.push(Event { prev_kv: None, ..event.clone() });
             let kv = event.kv.expect("an event has a key");
             let before = self.key_at(&kv.key, i64::MAX);
             if before != event.prev_kv.as_ref() {
@@ -122,6 +125,34 @@ impl Oracle {
         let is_committed = revision <= self.revision() && keys == self.keys_at(revision);
         if before < sent_at || events.len() as i64 != changes || !is_committed {
             self.fail(format!("{request:?} after revision {sent_at} wrongly claims {changes} keys at {revision}"));
+        }
+    }
+
+    /// Returns how many revisions have put `value`.
+    pub fn count_puts(&self, value: &str) -> usize {
+        self.events.iter().flat_map(|event| &event.kv).filter(|kv| kv.value == value).count()
+    }
+
+    /// Checks that a watcher of `prefix` gets exactly the events from revision `next` up to the last one in `response`,
+    /// or up to the revision of a progress notification. Returns the revision that the watcher needs next.
+    pub fn check_watch(&mut self, prefix: &str, next: i64, response: &WatchResponse) -> i64 {
+        let last = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
+        let last = last.or(response.header.as_ref().map(|header| header.revision)).unwrap_or_default();
+        let is_due = |kv: &KeyValue| kv.key.starts_with(prefix.as_bytes()) && (next..=last).contains(&kv.mod_revision);
+        let expected = Vec::from_iter(self.events.iter().filter(|event| event.kv.iter().any(is_due)).cloned());
+        if response.events != expected {
+            self.fail(format!("a watch of {prefix} from revision {next} gets {response:?}, and not {expected:?}"));
+        }
+        next.max(last + 1)
+    }
+
+    /// Checks that the lock `name` was granted to its oldest candidate.
+    pub fn check_lock(&mut self, name: &str, LockResponse { header, key }: &LockResponse) {
+        let keys = self.keys_at(header.as_ref().map_or(0, |header| header.revision));
+        let candidates = keys.values().filter(|kv| kv.key.starts_with(name.as_bytes()));
+        let oldest = candidates.min_by_key(|kv| kv.create_revision);
+        if oldest.is_none_or(|kv| kv.key != key) {
+            self.fail(format!("{key:?} gets the lock with {header:?}, and the oldest candidate is {oldest:?}"));
         }
     }
 

@@ -3,15 +3,19 @@
 
 use std::time::Duration;
 
-use futures_util::future::{join, join_all, join4};
+use futures_util::future::{join, join_all, join3};
 use madsim::time::{sleep, timeout};
 use matrixkv_base::types::Rng;
-use matrixkv_etcd::{proto::RangeRequest, rows};
+use matrixkv_etcd::{
+    Code, Status,
+    proto::{Empty, LockRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse},
+    rows,
+};
 
 use crate::{
     client::{Client, prefix},
     cluster::{Cluster, NODES, simulate},
-    world::{Fate, Setup},
+    world::{Fate, Kind, Setup},
 };
 
 /// How long the clients and the faults run.
@@ -21,6 +25,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(40);
 /// The client's timeout for a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 const KEYS: u64 = 12;
+/// The name of the lock. Its candidates' keys have leases.
+const LOCK: &str = "leased/lock";
 /// Lease TTLs, in seconds.
 const TTLS: [i64; 4] = [2, 3, 6, 15];
 /// Threshold values small enough to be reached with only a few keys.
@@ -43,14 +49,23 @@ pub fn search(seed: u64) -> Result<(), String> {
     };
     simulate(setup, async |cluster| {
         let mut forks = |count| Vec::from_iter((0..count).map(|_| rng.fork()));
-        join4(
-            join_all(forks(2).into_iter().map(|rng| write(cluster, rng))),
+        let writers = join_all(forks(3).into_iter().map(|rng| write(cluster, rng)));
+        let readers = join(
             join_all(forks(2).into_iter().map(|rng| read(cluster, rng))),
+            join_all(forks(2).into_iter().map(|rng| watch(cluster, rng))),
+        );
+        let holders = join(
             join_all(forks(3).into_iter().map(|rng| hold_leases(cluster, rng))),
-            inject_faults(cluster, rng.fork()),
-        )
-        .await;
+            join_all(forks(3).into_iter().map(|rng| contend(cluster, rng))),
+        );
+        let ((puts, ..), ()) = join(join3(writers, readers, holders), inject_faults(cluster, rng.fork())).await;
         sleep(SETTLE_TIME).await;
+        for (value, allowed) in puts.concat() {
+            let count = cluster.world.state().oracle.count_puts(&value);
+            if count > allowed {
+                return Err(format!("the put of {value} is applied {count} times, and its response allows {allowed}"));
+            }
+        }
         audit(cluster).await
     })?
 }
@@ -78,14 +93,69 @@ async fn attempt<T, E>(call: impl Future<Output = Result<T, E>>) -> Option<T> {
     timeout(CALL_TIMEOUT, call).await.ok()?.ok()
 }
 
-async fn write(cluster: &Cluster, mut rng: Rng) {
+/// Returns the value of each put, with the number of times that it may have been applied.
+async fn write(cluster: &Cluster, mut rng: Rng) -> Vec<(String, usize)> {
+    let mut puts = Vec::new();
     while let Some(client) = next_client(cluster, &mut rng, millis(300)).await {
         match rng.below(20) {
             0 => drop(attempt(client.delete("key/0")).await),
             1 => drop(attempt(client.compact(cluster.head().revision)).await),
             2..6 => drop(attempt(client.delete(&key(&mut rng))).await),
-            _ => drop(attempt(client.put(&key(&mut rng), &rng.nonzero_id().to_string(), 0)).await),
+            _ => {
+                let value = rng.nonzero_id().to_string();
+                let outcome = timeout(CALL_TIMEOUT, client.put(&key(&mut rng), &value, 0)).await;
+                let is_refused = matches!(outcome, Ok(Err(status)) if !is_unknown(&status));
+                puts.push((value, usize::from(!is_refused)));
+            }
         }
+    }
+    puts
+}
+
+/// Returns whether a write that failed with `status` may still have taken effect.
+pub fn is_unknown(status: &Status) -> bool {
+    *status == Status::TIMED_OUT || status.code == Code::UNKNOWN
+}
+
+/// Watches one key or most of them, through one node after the other. It reads slowly at times, so that compactions
+/// overtake it.
+async fn watch(cluster: &Cluster, mut rng: Rng) {
+    let (keys, mut next) = (if rng.chance(0.5) { key(&mut rng) } else { "key/0".into() }, 2);
+    while let Some(client) = next_client(cluster, &mut rng, millis(500)).await {
+        let Some(mut stream) = attempt(client.stream("Watch/Watch")).await else { continue };
+        let RangeRequest { key, range_end, .. } = prefix(&keys);
+        let create = WatchCreateRequest { key, range_end, start_revision: next, ..Default::default() };
+        stream.send(&WatchRequest { create_request: Some(create), ..WatchRequest::default() });
+        let until = cluster.now() + rng.duration(millis(1), LENGTH / 2);
+        while cluster.now() < until.min(LENGTH) {
+            if rng.chance(0.05) {
+                sleep(rng.duration(millis(1), millis(6000))).await;
+            }
+            match timeout(millis(1000), stream.next::<WatchResponse>()).await {
+                Err(_) => stream.send(&WatchRequest { progress_request: Some(Empty {}), ..WatchRequest::default() }),
+                Ok(Ok(response)) if response.canceled => {
+                    next = next.max(response.compact_revision);
+                    break;
+                }
+                Ok(Ok(response)) if response.created => {}
+                Ok(Ok(response)) => next = cluster.world.state().oracle.check_watch(&keys, next, &response),
+                Ok(Err(_)) => break,
+            }
+        }
+    }
+}
+
+/// Waits for the lock with one new lease after the other, and often gives up. A holder may release it.
+async fn contend(cluster: &Cluster, mut rng: Rng) {
+    while let Some(client) = next_client(cluster, &mut rng, millis(1000)).await {
+        let lease = (rng.nonzero_id() >> 2) as i64 + 1;
+        attempt(client.grant(lease, TTLS[rng.below(2) as usize])).await;
+        let request = LockRequest { name: LOCK.into(), lease, ..LockRequest::default() };
+        let locking = client.call("v3lockpb.Lock/Lock", &request);
+        let Ok(Ok(granted)) = timeout(rng.duration(millis(100), millis(3000)), locking).await else { continue };
+        cluster.world.state().oracle.check_lock(LOCK, &granted);
+        sleep(rng.duration(millis(1), millis(1000))).await;
+        attempt(client.delete(&String::from_utf8_lossy(&granted.key))).await;
     }
 }
 
@@ -123,7 +193,13 @@ async fn hold_leases(cluster: &Cluster, mut rng: Rng) {
 async fn inject_faults(cluster: &Cluster, mut rng: Rng) {
     let mut fates = rng.fork();
     let share = [0.0, 0.01, 0.05][rng.below(3) as usize];
-    cluster.decide(move |_| {
+    // For some seconds, commits succeed while the applier cannot write the rows of keys.
+    let (world, stuck_at) = (cluster.world.clone(), rng.duration(Duration::ZERO, 2 * LENGTH));
+    let key_rows = rows::RowKeyBuilder::for_keyspace("").current_value_key(&[]);
+    cluster.decide(move |access| {
+        if (stuck_at..stuck_at + millis(8000)).contains(&world.now()) && access.is(Kind::Write, &key_rows) {
+            return Fate::Refuse;
+        }
         let time = if fates.chance(0.8) {
             fates.duration(millis(1), millis(500))
         } else {

@@ -31,11 +31,11 @@ use super::{
 };
 
 /// Each target's share of the time in a hunt without `--profile`.
-const CROSSED_SHARE: f64 = 0.55;
+const CROSSED_SHARE: f64 = 0.5;
 const DIRECTED_SHARE: f64 = 0.3;
 const EXPLORER_SHARE: f64 = 0.1;
 const ENGINE_SHARE: f64 = 0.03;
-const ETCD_LAYER_SHARE: f64 = 0.02;
+const ETCD_LAYER_SHARE: f64 = 0.07;
 
 /// With `--runs`, the explorer runs one round per this many cluster seeds. Each component runs as many seeds as the
 /// clusters do.

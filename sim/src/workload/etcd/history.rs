@@ -9,9 +9,10 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv::etcd_layer::{
-    Code, Status,
+    Status,
     proto::{Event, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse},
 };
+pub use matrixkv_etcd_sim::is_unknown;
 use matrixkv_etcd_sim::model::Keys;
 
 /// A handle to the history of all clients. Clones share the same history.
@@ -124,11 +125,6 @@ impl History {
     pub fn miss_lease(&mut self, id: i64, now: Duration) {
         self.leases.entry(id).or_default().missed.get_or_insert(now);
     }
-}
-
-/// Returns whether a write that failed with `status` may still have taken effect.
-pub fn is_unknown(status: &Status) -> bool {
-    *status == Status::TIMED_OUT || status.code == Code::UNKNOWN
 }
 
 /// Returns the revision in a header. A missing header gives 0, which is never a valid revision.
