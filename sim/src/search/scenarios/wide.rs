@@ -18,6 +18,9 @@ pub(super) const WIDE: Scenario = Scenario {
             // Prophet avoids a disk above 70 %, and refuses one above 80 %. Three nodes are left for the replicas.
             let choices = |node| if node < 3 { [0, 0, 75] } else { [0, 75, 90] };
             draft.knobs.disks_used = (0..draft.knobs.nodes).map(|node| pick(&mut draft.rng, &choices(node))).collect();
+        } else if draft.rng.chance(0.4) {
+            // With three voters, the leader and any follower are a majority, which hides a wrong count.
+            draft.knobs.replicas = pick(&mut draft.rng, &[4, 5, 5]);
         }
         draft.cross(&[&features::SNAPSHOTS], FEW * 2.0);
         let pace = pick(&mut draft.rng, &[Pace::DENSE, Pace::SPARSE]);
