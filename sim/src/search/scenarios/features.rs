@@ -356,13 +356,15 @@ fn etcd(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.journal_bytes_max = knobs.journal_bytes_max.max(32 << 10);
     thresholds::draw_small_for_etcd(&mut knobs.thresholds, rng);
     let races_reservation = !Etcd::covers_all_keys(knobs) && rng.chance(0.7);
+    // A backup that meets a restore in place copies no usable keyspace, and its own restore rightly says so.
+    let may_restore = !races_reservation && !knobs.old_builds && !knobs.get::<Backups>().backs_up;
     knobs.set(Etcd {
         races_reservation,
         races_leases: rng.chance(0.6),
         // In one shard a revision takes a tenth of the log entries.
         stays_in_one_shard: rng.chance(0.5),
         is_dense: rng.chance(0.3),
-        restores_keyspace: !races_reservation && !knobs.old_builds && rng.chance(0.3),
+        restores_keyspace: may_restore && rng.chance(0.3),
         has_stalled_crowd: false,
     });
 }
