@@ -220,7 +220,12 @@ impl PlacementChecker<'_> {
         change.await;
         self.rest().await?;
         let (held, destroyed, ranges) = look();
-        let needed: usize = held.iter().zip(held_before).map(|(after, before)| after.abs_diff(before)).sum();
+        let mut needed: usize = held.iter().zip(&held_before).map(|(after, before)| after.abs_diff(*before)).sum();
+        if changed.len() > 1 && self.conditions.is_empty() {
+            // Prophet hears of freed disks one by one, and meanwhile rightly empties those that still seem full.
+            let full = changed.values().zip(held_before).filter(|(condition, _)| **condition >= Condition::Full);
+            needed += full.map(|(_, held)| held).sum::<usize>();
+        }
         let moves = destroyed - destroyed_before;
         // Prophet balances bytes too, so one large replica may displace a small one of each other shard.
         let most = 2 * needed + world.model().shards.count();
