@@ -4,7 +4,7 @@
 //! The client listens on no address, and its messages carry no store id, so no node mistakes it for a replica.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io,
     sync::{Arc, Mutex},
     time::Duration,
@@ -16,7 +16,7 @@ use matrixkv_base::{
     types::{ClusterId, Incarnation, NodeToken, StoreId},
     wire::{Body, KnownClusterMetadata, Request, Response},
 };
-use matrixkv_env::{Channel, Identity, NetworkEvent, NetworkSetup, Platform, ReplyPath, SharedNodeIdentity, Transport};
+use matrixkv_env::{Channel, Identity, NetworkEvent, NetworkSetup, Platform, SharedNodeIdentity, Transport};
 use tokio::sync::mpsc;
 
 use crate::router::{AddressBook, ProphetClient, Router, RpcClient};
@@ -36,13 +36,24 @@ impl NonMemberRpcClient {
     pub async fn connect(env: &Platform, config: &Config, cluster: ClusterId) -> io::Result<Self> {
         let node = NodeToken(env.rng().nonzero_id() >> 11);
         let incarnation = Incarnation::NONE.next(env.rng().nonzero_id());
-        Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
+        Self::connect_as(
+            env,
+            config,
+            Identity { cluster, node, store: StoreId::NONE, incarnation },
+            AddressBook::default(),
+        )
+        .await
     }
 
     /// Creates a client that presents the node token of `identity`, but no store id. Peers remember the last version
     /// (start count and number of durable batches) of each data directory by its node token, so a request for that
-    /// version must carry the directory's token.
-    pub async fn connect_as(env: &Platform, config: &Config, identity: Identity) -> io::Result<Self> {
+    /// version must carry the directory's token. The client ignores a response from the wrong one of the `peers`.
+    pub async fn connect_as(
+        env: &Platform,
+        config: &Config,
+        identity: Identity,
+        peers: AddressBook,
+    ) -> io::Result<Self> {
         let identity = SharedNodeIdentity::new(Identity { store: StoreId::NONE, ..identity });
         let setup =
             NetworkSetup { identity: identity.clone(), listen_addresses: Vec::new(), limits: (&config.limits).into() };
@@ -51,16 +62,11 @@ impl NonMemberRpcClient {
         let rpc = RpcClient::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
         let calls = rpc.clone();
         env.spawn("receive answers", async move {
-            let mut addresses_by_node = BTreeMap::new();
             while let Some(event) = events.recv().await {
                 match event {
                     NetworkEvent::Message { sender, via, body: Body::Response { call, mut response }, .. } => {
-                        // While DNS names are stale, one node may respond at two addresses. It must not vouch for both.
-                        if let (Response::DataDirVersion(_), ReplyPath::OutboundConnection { address, .. }) =
-                            (&response, &via)
-                            && addresses_by_node.entry(sender.identity.node).or_insert_with(|| address.clone())
-                                != address
-                        {
+                        // One node must not vouch for another.
+                        if peers.is_in_place_of_another(sender.identity.node, &via) {
                             response = Response::NoResponse;
                         }
                         calls.on_response(&via, call, response);

@@ -36,6 +36,7 @@ use crate::{
         data_dir::{self, PROPHET_FILE, ProphetMembership, STORE_FILE},
         fencing_errors,
     },
+    router::AddressBook,
 };
 
 /// The number of bytes that each step of the integrity check reads.
@@ -199,6 +200,7 @@ async fn query_peers(
     let client = NonMemberRpcClient::connect(env, config, own.cluster).await?;
     let mut queried = BTreeSet::from([config.addr_advertise_client.clone()]);
     let mut responded = BTreeSet::new();
+    let mut peers = AddressBook::default();
     // Repeat until no new address turns up, because the other nodes may know stores that the quarantined files do not
     // list.
     loop {
@@ -218,6 +220,7 @@ async fn query_peers(
         }
         responded.extend(more);
         for store in knowledge.stores {
+            peers.stores.insert(store.id, store.clone());
             add_peer(&mut known, store, own.store);
         }
     }
@@ -247,7 +250,7 @@ async fn query_peers(
     if evidence.reason_store_cannot_rejoin().is_some() {
         return Ok(());
     }
-    let data_dir_client = NonMemberRpcClient::connect_as(env, config, own).await?;
+    let data_dir_client = NonMemberRpcClient::connect_as(env, config, own, peers).await?;
     for (address, (_, response)) in known.keys().zip(&mut evidence.peer_responses) {
         if *response == PeerResponse::Pending {
             // A peer that does not respond stays `Pending`. One such peer is enough to forbid restoring the quarantined

@@ -105,7 +105,7 @@ impl AdminGateway {
                 .await
             {
                 Ok(Response::HasPolicyVersion(true)) => return true,
-                Err(_) if self.router.is_silent(store) => return false,
+                Ok(Response::NoResponse) | Err(_) if self.router.is_silent(store) => return false,
                 _ => self.env.sleep(USER_CHANGE_POLL_INTERVAL).await,
             }
         }

@@ -212,15 +212,6 @@ impl Dispatcher {
         }
     }
 
-    /// Returns whether `sender` has responded at the address of another store, as it does while DNS names are stale.
-    /// A node that is not in the address book passes, since it may have replaced the store at that address.
-    fn is_at_wrong_address(&self, sender: &EnvelopeSender, via: &ReplyPath) -> bool {
-        let ReplyPath::OutboundConnection { channel, address } = via else { return false };
-        let (address_book, node) = (self.context.address_book(), sender.identity.node);
-        address_book.stores.values().any(|store| store.node == node)
-            && !address_book.nodes_at(*channel, address).any(|expected| expected == node)
-    }
-
     /// Routes a message that has passed fencing (the check for stale or removed senders) to its handler.
     fn deliver(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
         // A sealed node (a single node with users but no TLS) rejects messages from other nodes. Do that only after the
@@ -251,7 +242,8 @@ impl Dispatcher {
                 self.prophet.send(prophet::Input::MemberReplacedNotice(id));
             }
             (_, Body::Response { call, response }) => {
-                let is_misdirected = is_about_its_sender(&response) && self.is_at_wrong_address(&sender, &via);
+                let is_misdirected = is_about_its_sender(&response)
+                    && self.context.address_book().is_in_place_of_another(sender.identity.node, &via);
                 let response = if is_misdirected { Response::NoResponse } else { response };
                 self.context.router.rpc().on_response(&via, call, response);
             }

@@ -10,7 +10,7 @@ use matrixkv_base::{
     types::{ClusterVersion, NodeToken, ShardRoute, StoreId},
     wire::{MemberInfo, StoreHeartbeatResponse, StoreInfo},
 };
-use matrixkv_env::Channel;
+use matrixkv_env::{Channel, ReplyPath};
 use serde::{Deserialize, Serialize};
 
 /// A node's persisted copy of the cluster's addresses, routes and settings.
@@ -109,6 +109,14 @@ impl AddressBook {
         stores.map(|store| store.node).chain(members.map(|member| member.node))
     }
 
+    /// Returns whether `node` has responded at the address of another store, as it does while DNS names are stale. An
+    /// unknown node may have replaced the store there, and an unknown address may be its own, so neither counts.
+    pub fn is_in_place_of_another(&self, node: NodeToken, via: &ReplyPath) -> bool {
+        let ReplyPath::OutboundConnection { channel, address } = via else { return false };
+        let expected = Vec::from_iter(self.nodes_at(*channel, address));
+        !expected.is_empty() && !expected.contains(&node) && self.stores.values().any(|store| store.node == node)
+    }
+
     /// Returns whether the store whose data directory has the token `node` is removed or lost.
     pub(crate) fn is_lost_or_removed(&self, node: NodeToken) -> bool {
         self.stores.values().any(|store| store.node == node && store.state.is_lost_or_removed())
@@ -137,5 +145,27 @@ impl AddressBook {
             (store.available_disk_bytes, store.shard_count, store.leader_count) = (0, 0, 0);
         }
         address_book
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_known_store_at_the_address_of_another_is_out_of_place() {
+        let mut book = AddressBook::default();
+        for (id, address) in [(1, "one:2"), (2, "two:2")] {
+            let (id, node) = (StoreId(id), NodeToken(id));
+            book.stores.insert(id, StoreInfo { id, node, client_address: address.into(), ..StoreInfo::default() });
+        }
+        let is_out_of_place = |node, address: &str| {
+            let via = ReplyPath::OutboundConnection { channel: Channel::Client, address: address.into() };
+            book.is_in_place_of_another(NodeToken(node), &via)
+        };
+        assert!(is_out_of_place(1, "two:2"));
+        assert!(!is_out_of_place(1, "one:2"));
+        assert!(!is_out_of_place(1, "its-old-name:2"));
+        assert!(!is_out_of_place(3, "two:2"), "a successor");
     }
 }
