@@ -130,9 +130,9 @@ impl Store {
 
     /// For each silent store, wakes one quiesced leader whose replica on that store has acknowledged nothing.
     ///
-    /// That replica may not exist, because its store has missed a split. The store may then know of no shard that it
-    /// shares with this one, and stay silent although it is back. The leader's heartbeat creates the replica, and its
-    /// response wakes the other groups.
+    /// A store that missed a split has no replica of the new shard. The store may then know of no shard that it shares
+    /// with this one, and send no "alive" message after it returns. The leader's heartbeat creates the missing replica,
+    /// whose response wakes the other groups.
     fn remind_silent_stores(&mut self) {
         let mut left = self.peers.liveness.silent_stores.clone();
         if left.is_empty() {
