@@ -117,8 +117,8 @@ pub fn is_unknown(status: &Status) -> bool {
     *status == Status::TIMED_OUT || status.code == Code::UNKNOWN
 }
 
-/// Watches one key or most of them, through one node after the other. It reads slowly at times, so that compactions
-/// overtake it.
+/// Watches one key or most of them, through one node after the other. The watcher reads slowly at times, so that
+/// compactions overtake it.
 async fn watch(cluster: &Cluster, mut rng: Rng) {
     let (keys, mut next) = (if rng.chance(0.5) { key(&mut rng) } else { "key/0".into() }, 2);
     while let Some(client) = next_client(cluster, &mut rng, millis(500)).await {
@@ -145,7 +145,7 @@ async fn watch(cluster: &Cluster, mut rng: Rng) {
     }
 }
 
-/// Waits for the lock with one new lease after the other, and often gives up. A holder may release it.
+/// Waits for the lock with one new lease after the other, and often gives up. A holder soon releases the lock.
 async fn contend(cluster: &Cluster, mut rng: Rng) {
     while let Some(client) = next_client(cluster, &mut rng, millis(1000)).await {
         let lease = (rng.nonzero_id() >> 2) as i64 + 1;

@@ -65,7 +65,7 @@ impl NonMemberRpcClient {
             while let Some(event) = events.recv().await {
                 match event {
                     NetworkEvent::Message { sender, via, body: Body::Response { call, mut response }, .. } => {
-                        // A stale DNS name may lead to the wrong peer, whose response must not count for the intended one.
+                        // A stale DNS name may lead to the wrong peer, whose response must not count.
                         if peers.is_in_place_of_another(sender.identity.node, &via) {
                             response = Response::NoResponse;
                         }
