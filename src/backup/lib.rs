@@ -1,6 +1,15 @@
-//! Backups: a client of the HTTP API that copies a cluster into a folder, and writes such a folder into another
-//! cluster. `matrixkv ctl` and the simulator run it, each in its own [`matrixkv_env::Env`]. The folder is in
-//! a [`Storage`].
+//! Backups and restores. This crate is a client of the HTTP API that copies a cluster into a [`Repository`], and writes
+//! such a copy into a cluster. It reaches the clock, tasks and network through a [`matrixkv_env::Platform`], and files
+//! through the [`Storage`] trait, so `matrixkv ctl` and the simulator run the same code.
+//!
+//! | module | job |
+//! |---|---|
+//! | `storage` | where files are kept, and their compression and encryption |
+//! | `files` | the text of a backup's files, and chains of increments |
+//! | `copy` | copies the shards of a cluster into such files |
+//! | [`points`] | the changes between two snapshots, for recovery to a point in time |
+//! | [`series`] | the commands: dated backups, pruning, and the continuous backup |
+//! | `restore` | writes backups and other rows into a cluster |
 //!
 //! Invariants:
 //! - all files of a backup are of one cluster (test `a_backup_restores_whole_and_stays_private`);
@@ -17,46 +26,37 @@
 //! - no write of a restore or a load takes effect after its end, unless its result says so
 //!   (test `no_write_of_a_restore_arrives_late`).
 
-mod ahead;
-mod chain;
-mod changes;
+mod context;
 mod copy;
-mod groups;
-mod header;
-mod history;
-mod keep_alive;
-mod keyspaces;
-mod layout;
-mod lines;
-mod load;
-mod metadata;
-mod outline;
-mod pairs;
-mod parts;
+mod error;
+mod files;
 pub mod points;
-mod reader;
-mod records;
-mod rescued;
 mod restore;
-mod restore_keyspaces;
-mod rows;
+pub mod series;
 mod storage;
-mod target_clock;
-mod undo;
 
-pub use copy::{Copied, Moments, Progress, back_up, back_up_since};
-pub use header::Header;
-pub use keyspaces::{Closed, Keyspace, Keyspaces};
-pub use load::{Sums, Tries, load};
-pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs, TtlLines};
-pub use parts::{Backup, INCREMENT, LOCK, Link, is_file_of_backup, is_made_by_backup};
-pub use reader::Pace;
-pub use rescued::Rescued;
-pub use restore::{RestoreOptions, Restored, locks_out, restore};
-pub use restore_keyspaces::restore_keyspaces;
-pub use storage::{NewFile, Place, Storage};
-pub use target_clock::TargetClock;
-pub use undo::{Preview, Selection};
+pub use context::{BackupSize, Context, Event};
+pub use copy::{Moments, Pace, back_up};
+pub use error::{Error, ErrorKind, Result};
+pub use files::{
+    pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs, TtlLines},
+    parts::{Backup, INCREMENT, is_file_of_backup},
+};
+pub use restore::{
+    RestoreOptions, Restored,
+    keyspaces::{Closed, Keyspace, Keyspaces},
+    load::{Sums, Tries, load},
+    locks_out,
+    rescued::Rescued,
+    restore,
+    target_clock::TargetClock,
+    undo::{Preview, Selection},
+    whole_keyspaces::restore_keyspaces,
+};
+pub use storage::{
+    DirEntry, Formats, Identities, ListPage, LocalStorage, NewFile, REMOTE_SCHEME, Recipients, Repository,
+    ScratchStorage, Storage, is_remote,
+};
 
-/// Bytes of a path that fits into the smallest `limits.header-bytes-max`. A longer key goes into the body of a `POST`.
+/// The longest path that fits into the smallest `limits.header-bytes-max`. A longer key goes into the body of a `POST`.
 const PATH_BYTES_MAX: usize = 6000;

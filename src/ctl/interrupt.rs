@@ -1,7 +1,7 @@
 //! Handles SIGINT and SIGTERM, so that a backup can abort its upload and remove the files that mark it as running
 //! before the process exits.
 
-use std::{io, process, sync::OnceLock, time::Duration};
+use std::{process, sync::OnceLock, time::Duration};
 
 use matrixkv_env::{self as env, Platform, SignalSender, real::stop_signal};
 use rustix::process::{Signal, getpid};
@@ -15,18 +15,13 @@ pub(super) const GRACEFUL_STOP_TIMEOUT: Duration = Duration::from_secs(9);
 
 static CAUGHT_SIGNAL: OnceLock<Signal> = OnceLock::new();
 
-/// Fails if a signal has been caught. A backup verification has no `await` at which it could be cancelled, so it calls
-/// this on each read.
-pub(super) fn fail_if_interrupted() -> io::Result<()> {
-    CAUGHT_SIGNAL.get().map_or(Ok(()), |_| Err(io::Error::other("the command is interrupted")))
-}
-
-/// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal.
-pub(super) async fn until_signal(env: &Platform, work: impl Future<Output = CommandStatus>) -> CommandStatus {
+/// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal. `work`
+/// gets the flag too, for the steps that have no `await` at which they could be cancelled.
+pub(super) async fn until_signal(env: &Platform, work: impl AsyncFnOnce(env::Signal) -> CommandStatus) -> CommandStatus {
     let stopped = catch_stop_signals(env, SIGNAL_CLEANUP_TIMEOUT);
     let exit_status = tokio::select! {
         () = stopped.raised() => CommandStatus::Failed,
-        exit_status = work => exit_status,
+        exit_status = work(stopped.clone()) => exit_status,
     };
     exit_if_signal_caught();
     exit_status

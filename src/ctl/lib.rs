@@ -46,10 +46,11 @@ macro_rules! eprintln {
 
 mod args;
 mod backup;
+mod backups;
+mod backup_output;
 mod bench;
 mod csv;
 mod daily;
-mod dated;
 mod etcd;
 mod goal;
 mod help;
@@ -57,25 +58,24 @@ mod interrupt;
 mod keys;
 mod load;
 mod lock;
-mod markers;
 pub mod memory;
 mod operate;
 pub mod out;
+mod place;
 mod process_tree;
 mod progress;
 mod ranges;
 mod recover;
 mod restore;
+mod restore_time;
 mod restored;
 mod rows;
+mod s3;
 mod scan;
 mod scrub;
 pub mod security;
-mod series;
 mod settled;
 mod show;
-mod sidecars;
-mod storage;
 mod timeline;
 mod top;
 mod txn;
@@ -89,7 +89,7 @@ mod watch;
 
 use std::{fmt::Display, process::ExitCode, time::Duration};
 
-use anyhow::{Context as _, Error, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use matrixkv_backup::Tries;
 use matrixkv_base::text::expand_home;
@@ -178,14 +178,14 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus> {
         None => None,
     };
     if let CtlCommand::Backup(backup) = &args.command {
-        backup.check_at().map_err(Error::msg)?;
-        backup.check_directory().map_err(Error::msg)?;
+        backup.check_at()?;
+        backup.check_directory()?;
     }
     // For a backup with `--at`, check the destination and then wait for the time of day. Do this before reading the
     // token, since the token's file may be replaced during the wait.
     if let CtlCommand::Backup(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
         let tried = crate::runtime()
-            .block_on(async { series::try_place(&RealEnv::connected(None, None).into_platform(), backup) });
+            .block_on(async { backup.check_place(&RealEnv::connected(None, None).into_platform()) });
         if let Err(error) = tried {
             return Ok(progress::failed(&error));
         }
@@ -447,15 +447,8 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
             let (path, output) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
             print_if_successful(get(path).await, format!("the node is {output}"))
         }
-        CtlCommand::Backup(args @ BackupArgs { follow: true, .. }) => series::follow(env, nodes, &args).await,
-        CtlCommand::Backup(args @ BackupArgs { at: Some(At::Moment(moment)), .. }) => {
-            interrupt::until_signal(env, async { series::verify_moment(env, &args, moment) }).await
-        }
-        CtlCommand::Backup(args @ BackupArgs { keep: Some(keep), .. }) => {
-            interrupt::until_signal(env, series::add(env, nodes, &args, keep)).await
-        }
-        CtlCommand::Backup(args) => interrupt::until_signal(env, backup::backup(env, nodes, args)).await,
-        CtlCommand::Backups { dir } => series::list(env.shared_disk(), &dir),
+        CtlCommand::Backup(args) => backup::backup(env, nodes, args).await,
+        CtlCommand::Backups { dir } => backups::list(env, &dir),
         CtlCommand::Restore(args) => restore::restore(env, nodes, args).await,
     }
 }

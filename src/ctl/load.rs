@@ -76,7 +76,7 @@ pub(super) fn print_load_summary(stats: &Sums, total: usize, elapsed: Duration) 
 }
 
 /// Prints the outcome of loading each etcd keyspace. The command fails if any outcome is an error.
-pub(super) fn print_keyspace_load_outcomes(outcomes: Vec<Result<String, String>>) -> CommandStatus {
+pub(super) fn print_keyspace_load_outcomes(outcomes: Vec<backup::Result<String>>) -> CommandStatus {
     let mut exit_status = CommandStatus::Done;
     for outcome in outcomes {
         match outcome {

@@ -21,7 +21,7 @@ pub(super) fn spinner(label: &'static str) -> indicatif::ProgressBar {
 
 /// Prints why the command failed. The message is escaped, since it may contain a directory name that was read from a
 /// file.
-pub(super) fn failed(error: &str) -> super::CommandStatus {
-    eprintln!("matrixkv: {}", matrixkv_base::text::printable(error));
+pub(super) fn failed(error: &(impl std::fmt::Display + ?Sized)) -> super::CommandStatus {
+    eprintln!("matrixkv: {}", matrixkv_base::text::printable(&format!("{error:#}")));
     super::CommandStatus::Failed
 }

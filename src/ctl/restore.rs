@@ -1,9 +1,9 @@
 //! `ctl restore`: writes a backup into a cluster, or some of its keys.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use clap::{ArgGroup, Args};
-use matrixkv_backup::{self as backup, Backup, Preview, RestoreOptions, Restored, Selection};
+use matrixkv_backup::{self as backup, Backup, Error, ErrorKind, Formats, Identities, Preview, RestoreOptions, Restored, Result, ScratchStorage, Selection, series::{self, RestoreTarget, RestoreTime}};
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::{api::cluster::Prophet, tool::ToolClient};
 use matrixkv_env::Platform;
@@ -11,13 +11,11 @@ use serde_json::json;
 
 use super::{
     CommandStatus,
-    backup::{open, resolve},
-    dated::{RestoreTime, format_timestamp, parse_restore_time},
-    load,
-    markers::MarkingStorage,
-    progress, retry_options,
-    series::{Restorable, Target, open_chain, time_of},
-    storage::{Formats, Storages},
+    backup::{repository, resolve},
+    backup_output::BackupOutput,
+    load, progress,
+    restore_time::parse_restore_time,
+    retry_options,
     usage_error,
     user::new_token,
 };
@@ -39,9 +37,10 @@ pub struct RestoreArgs {
     /// name all, the oldest first
     #[arg(required = true, value_name = "DIR")]
     pub(super) dirs: Vec<PathBuf>,
-    /// The moment of a continuous backup to restore: `latest`, or a time with its zone, as 2027-01-04T12:50:00Z. It
-    /// gives the last point up to that time. `ctl backups` shows the periods that can be restored
-    #[arg(long, value_name = "TIME", value_parser = parse_restore_time)]
+    /// The moment of a continuous backup to restore: `latest`, a time ago such as -5m, or a time with its zone such as
+    /// '2027-01-04 12:50 UTC'. It gives the last point up to that time. `ctl backups` shows the periods that can be
+    /// restored
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_restore_time)]
     pub(super) at: Option<RestoreTime>,
     /// Accept a cluster that has keys. The backup's values replace those of the same keys; other keys stay
     #[arg(long)]
@@ -113,25 +112,23 @@ pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreA
     if args.at.is_some() && args.dirs.len() > 1 {
         return usage_error("--at takes one folder or URL: the one that `backup --follow` was given");
     }
-    let storages = match Formats::new(false, None, args.identity.as_deref()) {
-        Ok(formats) => Storages::new(env.shared_disk(), formats),
-        Err(why) => return usage_error(&why),
+    let identities = args.identity.as_deref().map(Identities::read).transpose();
+    let context = match identities.and_then(|identities| Formats::new(false, None, identities)) {
+        Ok(formats) => BackupOutput::context(env, nodes, repository(env, formats)),
+        Err(error) => return usage_error(&error),
     };
     let restored = async {
         let mut backup = match args.at {
-            Some(moment) => {
-                let restorable = Restorable::read(&storages, &args.dirs[0])?;
+            Some(time) => {
                 let is_whole = selection.is_none() && args.keyspace.is_empty();
                 let mut target = None;
-                if is_whole && moment == RestoreTime::Latest {
+                if is_whole && time == RestoreTime::Latest {
                     let cluster = cluster_behind(env, nodes, Duration::from_secs(args.give_up)).await?;
-                    target = Some(Target { cluster, may_have_keys: args.overwrite });
+                    target = Some(RestoreTarget { cluster, may_have_keys: args.overwrite });
                 }
-                open_chain(env, &storages, &restorable.chain(moment, target)?)?
+                series::open_point(&context, &args.dirs[0], time, target, Arc::new(ScratchStorage::default())).await?.1
             }
-            None => {
-                open(&MarkingStorage::new(&storages), &args.dirs).inspect(|backup| note_age(env, &storages, backup))?
-            }
+            None => series::open_backup(&context, &args.dirs).inspect(|backup| backup.report_age(&context))?,
         };
         if args.keep_ttls {
             backup.keep_ttls();
@@ -168,24 +165,15 @@ pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreA
             None => restore.all().await,
         }
     };
-    restored.await.unwrap_or_else(|why: String| progress::failed(&why))
+    restored.await.unwrap_or_else(|error: Error| progress::failed(&error))
 }
 
 /// The cluster into which a backup is restored. It waits as the restore does, since that cluster may have just been
 /// started.
-async fn cluster_behind(env: &Platform, nodes: &[String], give_up: Duration) -> Result<u64, String> {
+async fn cluster_behind(env: &Platform, nodes: &[String], give_up: Duration) -> Result<u64> {
     let tool = ToolClient::new(env, nodes, give_up);
-    tool.check_reachable().await.map_err(|error| error.to_string())?;
-    Ok(tool.get::<Prophet>("/prophet").await.map_err(|error| error.to_string())?.cluster_id)
-}
-
-/// Says how far a restore goes back in time.
-fn note_age(env: &Platform, storages: &Storages, backup: &Backup) {
-    let Some(time) = backup.folders().pop().and_then(|folder| time_of(storages, folder)) else { return };
-    let minutes = env.unix_time().saturating_sub(time).as_secs() / 60;
-    let age = humantime::format_duration(Duration::from_secs(60 * minutes));
-    let age = if minutes == 0 { "less than a minute".into() } else { age.to_string() };
-    eprintln!("matrixkv: the backup is of {}, {age} ago", format_timestamp(time));
+    tool.check_reachable().await?;
+    Ok(tool.get::<Prophet>("/prophet").await?.cluster_id)
 }
 
 struct Restore<'a> {
@@ -198,9 +186,9 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    async fn all(&self) -> Result<CommandStatus, String> {
+    async fn all(&self) -> Result<CommandStatus> {
         let Restore { env, nodes, backup, keys, args } = self;
-        let token = new_token().ok_or("the system gives no random numbers")?;
+        let token = new_token().ok_or_else(|| Error::new(ErrorKind::Refused, "the system gives no random numbers"))?;
         let bar = progress::new_progress_bar(*keys, "restoring");
         let began = env.now();
         let options =
@@ -213,7 +201,7 @@ impl Restore<'_> {
         Ok(if refused.is_empty() { end } else { CommandStatus::Failed })
     }
 
-    async fn some(&self, selection: &Selection) -> Result<CommandStatus, String> {
+    async fn some(&self, selection: &Selection) -> Result<CommandStatus> {
         let Restore { env, nodes, backup, keys, args } = self;
         let bar = progress::new_progress_bar(*keys, "restoring");
         let began = env.now();
@@ -231,7 +219,7 @@ impl Restore<'_> {
         Ok(load::print_load_summary(&sums, keys - sums.kept as usize, env.now().since(began)))
     }
 
-    async fn preview(&self, selection: Option<Selection>) -> Result<CommandStatus, String> {
+    async fn preview(&self, selection: Option<Selection>) -> Result<CommandStatus> {
         let Restore { env, nodes, backup, keys, args } = self;
         let is_whole = selection.is_none();
         let tries = retry_options(args.in_flight, args.give_up);

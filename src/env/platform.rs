@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use matrixkv_base::types::{Instant, Rng, TraceEvent};
 use tokio::sync::oneshot;
 
@@ -103,6 +104,18 @@ impl Platform {
     /// Spawns a task that keeps running even if all other tasks are stuck in system calls.
     pub fn spawn_isolated(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.0.executor.spawn_isolated(name, Box::pin(task));
+    }
+
+    /// Starts a task that makes blocking calls between its awaits, on a thread of its own. The returned future resolves
+    /// to its result. Dropping that future does not stop the task.
+    pub fn spawn_thread<T, F>(&self, name: &'static str, task: F) -> impl Future<Output = T> + Send + Unpin + use<T, F>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let (sender, result) = oneshot::channel();
+        self.0.executor.spawn_thread(name, Box::pin(async move { drop(sender.send(task.await)) }));
+        result.map(move |result| result.unwrap_or_else(|_| panic!("the task `{name}` has panicked")))
     }
 
     /// Runs blocking `work`, such as a call to the [`Disk`], on a thread of its own. In the simulator it takes virtual

@@ -68,6 +68,11 @@ pub trait Executor: Send + Sync {
         self.spawn(name, task);
     }
 
+    /// Runs a task that makes blocking calls between its awaits, on a thread of its own.
+    fn spawn_thread(&self, name: &'static str, task: Task) {
+        self.spawn(name, task);
+    }
+
     /// Runs a blocking `job` without stalling other tasks. The returned future resolves after the job has run.
     fn run_blocking(&self, pool: BlockingPool, job: Box<dyn FnOnce() + Send>) -> Task;
 

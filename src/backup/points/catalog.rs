@@ -153,14 +153,9 @@ impl Catalog {
         catalog
     }
 
-    /// The point that was made last, and its cluster if it can be restored.
-    pub fn newest(&self) -> Option<(&Point, Option<u64>)> {
-        self.points.last().map(|(point, restorable)| (point, restorable.map(|restorable| restorable.cluster)))
-    }
-
-    /// Whether `point` is there, with all that it builds on.
-    pub fn can_restore(&self, point: &Point) -> bool {
-        self.restorable().rev().any(|(_, restorable, _)| restorable == point)
+    /// Returns the point that was made last, whether or not it can be restored.
+    pub fn newest(&self) -> Option<&Point> {
+        self.points.last().map(|(point, _)| point)
     }
 
     /// The points that were made after `point`, whether or not they can be restored.

@@ -11,7 +11,7 @@
 //! # end CHECKSUM
 //! ```
 
-use std::{io, path::Path};
+use std::path::Path;
 
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::{
@@ -20,12 +20,7 @@ use matrixkv_client::{
 };
 
 use super::{UNFINISHED, catalog::Point};
-use crate::{
-    lines::Lines,
-    pairs::{CLEARED, DELETED, Entry, PairReader, STAMP, cleared_range, stamp_line},
-    parts::{LAST_LINE, METADATA},
-    storage::{NewFile, Storage},
-};
+use crate::{Error, NewFile, Repository, Result, files::{lines::Lines, pairs::{CLEARED, DELETED, Entry, PairReader, STAMP, cleared_range, stamp_line}, parts::{LAST_LINE, METADATA}}};
 
 const FIRST_LINE: &str = "# matrixkv point ";
 const POSITION: &str = "# position ";
@@ -44,16 +39,17 @@ pub(super) struct PointWriter {
 impl PointWriter {
     /// `elapsed` is [`super::Position::elapsed_since`] the point before, and `metadata` is JSON.
     pub fn new(
-        storage: &dyn Storage,
+        repository: &Repository,
         point: &Point,
         revisions: &Revisions,
         elapsed: Option<u64>,
         metadata: Option<&str>,
-    ) -> io::Result<Self> {
+    ) -> Result<Self> {
         let path = point.path();
-        let file = storage.begin_file(&path.with_file_name(UNFINISHED), &path)?;
+        let file = repository.create_text(&path.with_file_name(UNFINISHED), &path)?;
         let mut writer = PointWriter { file, sum: crc32fast::Hasher::new(), bytes: 0 };
-        writer.write(&format!("{FIRST_LINE}{}\n{POSITION}{}\n", point.name(), serde_json::to_string(revisions)?))?;
+        let position = serde_json::to_string(revisions).expect("the types of the API are JSON");
+        writer.write(&format!("{FIRST_LINE}{}\n{POSITION}{position}\n", point.name()))?;
         if let stamp @ Some(_) = revisions.stamp {
             writer.write(&stamp_line(stamp))?;
         }
@@ -66,14 +62,14 @@ impl PointWriter {
         Ok(writer)
     }
 
-    pub fn write(&mut self, lines: &str) -> io::Result<()> {
+    pub fn write(&mut self, lines: &str) -> Result<()> {
         self.sum.update(lines.as_bytes());
         self.bytes += lines.len() as u64;
         self.file.append(lines.as_bytes())
     }
 
     /// Makes the point durable, and gives its length.
-    pub fn finish(mut self, point: &Point) -> io::Result<u64> {
+    pub fn finish(mut self, point: &Point) -> Result<u64> {
         self.write(&format!("{LAST_LINE} {:08x}\n", self.sum.clone().finalize()))?;
         self.file.finish(&point.path())?;
         Ok(self.bytes)
@@ -93,39 +89,39 @@ pub(super) enum Item<'a> {
     Row(Vec<u8>, Option<Entry>),
 }
 
-fn damaged(path: &Path) -> String {
-    format!("{} is damaged", path.display())
+fn corrupt_point(path: &Path) -> Error {
+    Error::corrupt(format_args!("{} is damaged", path.display()))
 }
 
 /// Gives each line of `point` to `take`. The checksum comes last, so these lines count only if the call succeeds.
 /// `first_piece` is the result of reading [`PIECE_BYTES`], if the caller has done that.
 pub(super) fn read_point(
-    storage: &dyn Storage,
+    repository: &Repository,
     point: &Point,
     first_piece: Option<Vec<u8>>,
-    mut take: impl FnMut(Item<'_>) -> Result<(), String>,
-) -> Result<(), String> {
+    mut take: impl FnMut(Item<'_>) -> Result<()>,
+) -> Result<()> {
     let path = point.path();
-    let mut lines = Lines::new(storage, &path, PIECE_BYTES);
+    let mut lines = Lines::new(repository, &path, PIECE_BYTES);
     if let Some(piece) = first_piece {
         lines.begin_with(piece);
     }
     let mut next_line =
-        || String::from_utf8(lines.next().map_err(|error| error.to_string())?).map_err(|_| damaged(&path));
+        || String::from_utf8(lines.next()?).map_err(|_| corrupt_point(&path));
     let mut sum = crc32fast::Hasher::new();
     let mut reader = PairReader::escaped();
     let mut line = next_line()?;
     if line != format!("{FIRST_LINE}{}\n", point.name()) {
-        return Err(format!("{}, or had another name", damaged(&path)));
+        return Err(Error::corrupt(format_args!("{}, or had another name", corrupt_point(&path))));
     }
     loop {
         sum.update(line.as_bytes());
         line = next_line()?;
         if let Some(stored) = line.strip_prefix(LAST_LINE) {
             let is_sound = stored.trim() == format!("{:08x}", sum.finalize()) && next_line()?.trim().is_empty();
-            return if is_sound { Ok(()) } else { Err(damaged(&path)) };
+            return if is_sound { Ok(()) } else { Err(corrupt_point(&path)) };
         }
-        let item = line.strip_suffix('\n').and_then(|line| parse(line, &mut reader)).ok_or_else(|| damaged(&path))?;
+        let item = line.strip_suffix('\n').and_then(|line| parse(line, &mut reader)).ok_or_else(|| corrupt_point(&path))?;
         if let Some(item) = item {
             take(item)?;
         }

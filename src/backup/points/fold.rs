@@ -7,7 +7,6 @@
 
 use std::{
     collections::BTreeMap,
-    io,
     ops::Bound,
     path::{Path, PathBuf},
     time::Duration,
@@ -24,12 +23,7 @@ use super::{
     catalog::{Chain, Point},
     file::{Item, PIECE_BYTES, read_point},
 };
-use crate::{
-    changes::add_row,
-    pairs::{AGED, DELETED, Entry, cleared_line},
-    parts::Backup,
-    storage::{Place, Storage},
-};
+use crate::{Error, Repository, Result, files::{changes::add_row, pairs::{AGED, DELETED, Entry, cleared_line}, parts::Backup}};
 
 /// Bytes of rows that are folded in memory. Each key of a restore is looked for in all runs.
 const RUN_BYTES: Threshold<usize> = threshold!("point-run-bytes", 256 << 20);
@@ -42,7 +36,7 @@ const WRITE_BYTES: usize = 1 << 20;
 pub struct Fold {
     /// The full backup, and then the runs.
     levels: Vec<Backup>,
-    scratch: Place,
+    scratch: Repository,
     /// The time in the name of the last point that was added, and its stamp.
     time: Option<Duration>,
     stamp: Option<u64>,
@@ -61,12 +55,13 @@ fn bytes_of(key: &[u8], entry: &Option<Entry>) -> usize {
 }
 
 impl Fold {
-    /// Begins with the `full` backup of `chain`. The runs go into the folder `scratch`, and are needed as long as the
+    /// Begins with the `full` backup of `chain`. The runs go into `scratch`, and are needed as long as the
     /// result is.
-    pub fn new(full: Backup, chain: &Chain, scratch: Place) -> Result<Fold, String> {
+    pub fn new(full: Backup, chain: &Chain, scratch: Repository) -> Result<Fold> {
         let root = &chain.points[0];
         if full.cut() != Some(root.cut) || full.cluster != Some(chain.cluster) || full.since.is_some() {
-            return Err(format!("{} has another backup than the one on which its points build", full.folder.display()));
+            let dir = full.folder.display();
+return Err(Error::corrupt(format_args!("{dir} has another backup than the one on which its points build")));
         }
         Ok(Fold {
             levels: vec![full],
@@ -82,12 +77,12 @@ impl Fold {
     }
 
     /// The start of a point, for [`Self::add`]. The points of a remote storage are best read by several threads.
-    pub fn first_piece(storage: &dyn Storage, point: &Point) -> Result<Vec<u8>, String> {
-        storage.read_piece(&point.path(), 0, PIECE_BYTES).map_err(|error| error.to_string())
+    pub fn first_piece(repository: &Repository, point: &Point) -> Result<Vec<u8>> {
+        repository.read_text(&point.path(), 0, PIECE_BYTES)
     }
 
     /// Adds the next point of the chain, from its first one on.
-    pub fn add(&mut self, storage: &dyn Storage, point: &Point, first_piece: Vec<u8>) -> Result<(), String> {
+    pub fn add(&mut self, repository: &Repository, point: &Point, first_piece: Vec<u8>) -> Result<()> {
         // The first point shows the moment of the full backup, so no key ages by it.
         let is_root = self.time.is_none();
         // A point from before cluster version 18 has only the wall clock of the machine that made it.
@@ -96,7 +91,7 @@ impl Fold {
         self.age += by_wall_clock;
         self.time = Some(point.time);
         self.stamp = None;
-        read_point(storage, point, Some(first_piece), |item| {
+        read_point(repository, point, Some(first_piece), |item| {
             match item {
                 Item::Position(_) => {}
                 Item::Stamp(stamp) => self.stamp = Some(stamp),
@@ -122,12 +117,12 @@ impl Fold {
     }
 
     /// The backup that shows the cut of the last point.
-    pub fn finish(mut self) -> Result<Backup, String> {
+    pub fn finish(mut self) -> Result<Backup> {
         self.write_run()?;
         let mut backup = self.levels.pop().expect("a run was written just now");
         backup.earlier = self.levels;
         backup.stamp = self.stamp;
-        backup.metadata = Some(self.metadata.ok_or("no point of the chain has the users and settings")?);
+        backup.metadata = Some(self.metadata.ok_or_else(|| Error::corrupt("no point of the chain has the users and settings"))?);
         backup.count_rows()?;
         Ok(backup)
     }
@@ -141,19 +136,19 @@ impl Fold {
         self.cleared.push(range);
     }
 
-    fn write_run(&mut self) -> Result<(), String> {
-        let path: PathBuf = self.scratch.folder.join(format!("{:06}.run", self.levels.len()));
+    fn write_run(&mut self) -> Result<()> {
+        let path = PathBuf::from(format!("{:06}.run", self.levels.len()));
         self.write_rows(&path)
-            .map_err(|error| format!("a temporary file for the points cannot be written: {error}"))?;
-        let run = self.levels[0].run_on(self.scratch.storage.clone(), path);
+            .map_err(|error| error.context("a temporary file for the points cannot be written"))?;
+        let run = self.levels[0].run_on(&self.scratch, path);
         self.levels.push(run);
         self.bytes = 0;
         self.age = 0;
         Ok(())
     }
 
-    fn write_rows(&mut self, path: &Path) -> io::Result<()> {
-        let mut file = self.scratch.storage.begin_file(&path.with_extension("new"), path)?;
+    fn write_rows(&mut self, path: &Path) -> Result<()> {
+        let mut file = self.scratch.create_text(&path.with_extension("new"), path)?;
         let mut text = format!("{AGED}{}ms \n", self.age);
         let mut cleared = KeyRange::union(std::mem::take(&mut self.cleared)).into_iter().peekable();
         for (key, entry) in std::mem::take(&mut self.rows) {

@@ -14,19 +14,22 @@ mod fold;
 mod position;
 mod recorder;
 
-pub use catalog::{Catalog, Chain, Period, Point, Root, is_point};
-pub use fetch::PointError;
-pub use fold::Fold;
-pub use position::Position;
-pub use recorder::{Recorded, Recorder, Snapshot};
+pub use self::catalog::{Period, Point};
+pub(crate) use self::{
+    catalog::{Catalog, Chain, Root},
+    fold::Fold,
+    position::Position,
+    recorder::{Recorded, Recorder, Snapshot},
+};
+use crate::files::parts::LOCK;
 
 /// The folder of the points, within the folder of the full backup that was begun last before them.
-pub const POINTS: &str = "points";
+pub(crate) const POINTS: &str = "points";
 
 /// The name of a point on a disk until it is complete.
 const UNFINISHED: &str = "unfinished";
 
 /// Whether a [`Recorder`] makes a file with this name in the folder [`POINTS`].
-pub fn is_made_by_recorder(name: &str) -> bool {
-    is_point(name) || name == UNFINISHED || name == super::LOCK
+pub(crate) fn is_made_by_recorder(name: &str) -> bool {
+    catalog::is_point(name) || name == UNFINISHED || name == LOCK
 }

@@ -10,7 +10,7 @@ use super::{
     catalog::Point,
     file::{Item, read_point},
 };
-use crate::storage::Storage;
+use crate::{Error, Repository, Result};
 
 /// The revisions and the locked keys of a cut. Each key has the revision of its shard, and that only grows through
 /// splits and merges. Its JSON is that of `POST /export/revisions`.
@@ -52,15 +52,15 @@ impl From<Position> for Revisions {
 
 impl Position {
     /// The position in the file of `point`.
-    pub fn read(storage: &dyn Storage, point: &Point) -> Result<Position, String> {
+    pub fn read(repository: &Repository, point: &Point) -> Result<Position> {
         let mut position = None;
-        read_point(storage, point, None, |item| {
+        read_point(repository, point, None, |item| {
             if let Item::Position(json) = item {
                 position = serde_json::from_str(json).ok();
             }
             Ok(())
         })?;
-        position.ok_or_else(|| format!("{} has no position", point.path().display()))
+        position.ok_or_else(|| Error::corrupt(format_args!("{} has no position", point.path().display())))
     }
 
     /// The number of its cluster.

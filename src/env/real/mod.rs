@@ -208,6 +208,12 @@ impl Executor for RealExecutor {
         });
     }
 
+    fn spawn_thread(&self, name: &'static str, task: Task) {
+        let task = self.catch_panic(name, task);
+        let runtime = self.runtime.clone();
+        std::thread::spawn(move || runtime.block_on(task));
+    }
+
     fn run_blocking(&self, pool: BlockingPool, job: Box<dyn FnOnce() + Send>) -> Task {
         match pool {
             BlockingPool::General => Box::pin(join_blocking(self.runtime.spawn_blocking(job))),

@@ -1,0 +1,592 @@
+//! The files of a backup. Each has the rows of one shard, as [`matrixkv_client::row_format`] writes them. Its first
+//! line names the range of its keys; its last line has the number of rows and a checksum. Comments name the cluster,
+//! the cut, the TTLs and their stamp. The last file has the users and settings too, so no copy of the keys can lose
+//! them unnoticed.
+//!
+//! A file gets its name when it is complete, and begins where the one before it ends. So the files of a folder are
+//! always the beginning of a backup, and all of it if the last one ends at the end of all keys.
+//!
+//! The files of an increment have [changes](super::changes) to an earlier backup, and name it by a digest of its files.
+//! They have another extension and one more line in front, so an older build finds no backup there, and loads no file.
+
+use std::path::{Path, PathBuf};
+
+use matrixkv_base::wire::ConsistentSnapshotId;
+use matrixkv_client::{
+    api::export::Metadata,
+    row_format::{FILE_HEADER_LINE, escape},
+};
+use matrixkv_env::Lock;
+use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
+use serde::{Deserialize, Serialize};
+
+use super::{outline::Outline, pairs::{STAMP, stamp_line}};
+use crate::{BackupSize, Error, ErrorKind, NewFile, Repository, Result, copy::SHARDS_AT_ONCE, storage::Hold};
+
+/// The last line begins with this.
+pub(crate) const LAST_LINE: &str = "# end";
+/// The cluster's id follows. Older builds wrote no comments between the first line and the last.
+pub(crate) const CLUSTER: &str = "# cluster ";
+/// The id of the cut follows, whose moment the rows show.
+const CUT: &str = "# cut ";
+/// [`Metadata`] follows, as JSON.
+pub(crate) const METADATA: &str = "# metadata ";
+/// Only in backups of early releases: the cluster exported no TTLs.
+const UNTIMED: &str = "# without lifetimes";
+/// Only in backups of early releases: the cluster had users, but did not export them.
+const PROTECTED: &str = "# protected";
+/// The number of the etcd layer's rows in the range of the file follows. They are the last ones.
+const ETCD_ROWS: &str = "# etcd rows ";
+/// The cluster has reserved the range of the etcd layer, and the backup has left that out.
+const WITHOUT_ETCD: &str = "# without etcd";
+
+/// The first line of each file of an increment.
+pub const INCREMENT: &str = "# matrixkv increment";
+/// A [`Link`] follows, as JSON.
+pub(crate) const SINCE: &str = "# since ";
+/// The number of keys in the range of an increment's file follows, with those that have not changed.
+const KEYS: &str = "# keys ";
+
+const EXTENSION: &str = ".rows";
+pub(crate) const EXTENSION_OF_INCREMENT: &str = ".changes";
+/// The file that a backup locks in its folder while it is written.
+pub const LOCK: &str = "lock";
+
+/// The name of a file until it is complete. Slot 0 is for the next file, and the others are for copies
+/// [ahead](crate::copy) of it.
+fn unfinished(slot: usize) -> String {
+    if slot == 0 { "unfinished".into() } else { format!("unfinished-{slot}") }
+}
+
+fn is_unfinished(name: &str) -> bool {
+    (0..=SHARDS_AT_ONCE).any(|slot| name == unfinished(slot))
+}
+
+/// The backup on which an increment builds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Link {
+    /// See [`Backup::digest()`].
+    pub digest: u64,
+    /// Its folder when the increment was made.
+    pub folder: String,
+}
+
+/// The complete files of a folder.
+pub struct Backup {
+    pub(crate) repository: Repository,
+    pub(crate) folder: PathBuf,
+    pub(crate) files: Vec<PathBuf>,
+    /// The escaped first key of each file.
+    pub(crate) starts: Vec<String>,
+    /// The bytes of each file.
+    pub(crate) sizes: Vec<u64>,
+    /// A hash of the files that were read. An increment's files have the digest of its link, so it covers the chain.
+    pub(crate) digest: u64,
+    /// The link of an increment.
+    pub(crate) since: Option<Link>,
+    /// The backups on which an increment builds, the full one first, once they are found.
+    pub(crate) earlier: Vec<Backup>,
+    /// The escaped end of their keys, where the next file begins; empty at the end of all keys.
+    pub(crate) end: String,
+    /// The number of keys; in an increment also those that have not changed.
+    pub rows: usize,
+    /// Those of `rows` that belong to the etcd layer, with the row that reserves its range.
+    pub(crate) etcd_rows: usize,
+    pub(crate) lacks_etcd_rows: bool,
+    /// The bytes of its own files.
+    pub bytes: u64,
+    pub(crate) cluster: Option<u64>,
+    /// The cut, if all files are of one.
+    pub(crate) cut: Option<String>,
+    /// The highest [stamp](crate::Entry::stamp) of its files.
+    pub(crate) stamp: Option<u64>,
+    pub(crate) metadata: Option<Metadata>,
+    /// Whether the cluster has users that the backup lacks.
+    pub(crate) lacks_users: bool,
+    lacks_ttls: bool,
+    /// The files that hold back the pruning of this backup while it is read.
+    pub(crate) read_marks: Vec<Hold>,
+}
+
+/// Creates the folder if it is missing, and locks it. Two backups at once would write into one file.
+pub(crate) fn lock(repository: &Repository, dir: &Path) -> Result<Box<dyn Lock>> {
+    repository.lock(&dir.join(LOCK), &is_made_by_backup).map_err(|error| match error.kind() {
+        ErrorKind::Locked => error.with_message(format_args!("another backup into {} is under way", dir.display())),
+        _ => error,
+    })
+}
+
+/// Whether `name` is that of a complete file of a backup.
+pub fn is_file_of_backup(name: &str) -> bool {
+    extension_of(name).is_some()
+}
+
+/// Whether a backup makes a file with this name in its folder.
+pub fn is_made_by_backup(name: &str) -> bool {
+    is_file_of_backup(name) || name == LOCK || is_unfinished(name)
+}
+
+/// The extension of a backup's file; `None` for another file.
+fn extension_of(name: &str) -> Option<&'static str> {
+    let fits = |extension: &&str| name.strip_suffix(extension).is_some_and(|stem| stem.parse::<u64>().is_ok());
+    [EXTENSION, EXTENSION_OF_INCREMENT].into_iter().find(fits)
+}
+
+pub(crate) fn corrupt_file(path: &Path) -> Error {
+    Error::corrupt(format_args!("{} is damaged, or does not follow the file before it", path.display()))
+}
+
+/// The remedy for a backup that was complete. New files would show another moment, and no increment would fit them.
+const PUT_BACK: &str = "put it back from a copy";
+
+impl Backup {
+    /// A backup without files.
+    fn empty(repository: &Repository, dir: &Path) -> Backup {
+        Backup {
+            repository: repository.clone(),
+            folder: dir.into(),
+            files: Vec::new(),
+            starts: Vec::new(),
+            sizes: Vec::new(),
+            digest: 0,
+            since: None,
+            earlier: Vec::new(),
+            end: String::new(),
+            rows: 0,
+            etcd_rows: 0,
+            lacks_etcd_rows: false,
+            bytes: 0,
+            cluster: None,
+            cut: None,
+            stamp: None,
+            metadata: None,
+            lacks_users: false,
+            lacks_ttls: false,
+            read_marks: Vec::new(),
+        }
+    }
+
+    /// The complete files in `dir`, without the backups on which they may build. An error names a damaged file.
+    pub(crate) fn open_alone(repository: &Repository, dir: &Path) -> Result<Backup> {
+        Backup::open_whole(repository, dir, |backup| {
+            let since = backup.since.as_ref().map_or_else(String::new, |link| format!(" --since {}", link.folder));
+            format!("; or if the backup was interrupted, `ctl backup {}{since}` completes it", backup.folder.display())
+        })
+    }
+
+    /// As [`Self::open_alone`] for a backup on which an increment builds. It cannot have been interrupted.
+    pub(crate) fn open_link(repository: &Repository, dir: &Path) -> Result<Backup> {
+        Backup::open_whole(repository, dir, |_| String::new())
+    }
+
+    fn open_whole(repository: &Repository, dir: &Path, other_remedy: impl Fn(&Backup) -> String) -> Result<Backup> {
+        let backup = Backup::read_files(repository, dir, PUT_BACK)?;
+        let shown = backup.folder.display().to_string();
+        let next = backup.next_path(backup.extension());
+        match backup.files.len() {
+            _ if backup.is_complete() => Ok(backup),
+            0 => Err(Error::new(ErrorKind::NotFound, format_args!("{shown} has no backup"))),
+            _ => Err(Error::new(ErrorKind::NotFound, format_args!(
+                "the backup in {shown} is not complete: {} is missing; {PUT_BACK}{}",
+                next.display(),
+                other_remedy(&backup)
+            ))),
+        }
+    }
+
+    /// The part of a backup that `dir` has, in order to continue it.
+    pub(crate) fn begun(repository: &Repository, dir: &Path) -> Result<Backup> {
+        Backup::read_files(repository, dir, "put it back, or remove it and all after it")
+    }
+
+    /// The `remedy` is for a file that is missing or damaged.
+    fn read_files(repository: &Repository, dir: &Path, remedy: &str) -> Result<Backup> {
+        let mut backup = Backup::empty(repository, dir);
+        let names = repository.names(dir)?;
+        let parts: Vec<_> = names.iter().filter_map(|name| Some((name, extension_of(name)?))).collect();
+        if parts.iter().any(|(_, extension)| *extension != parts[0].1) {
+            let message = format!("{} has files of a full backup and of an increment; keep them apart", dir.display());
+            return Err(Error::refused(message));
+        }
+        for (name, extension) in parts {
+            let path = dir.join(name);
+            let expected = backup.next_path(extension);
+            if path > expected && !backup.is_complete() {
+                let message = format!("{} is missing before {}; {remedy}", expected.display(), path.display());
+                return Err(Error::new(ErrorKind::NotFound, message));
+            }
+            let is_next = path == expected && !backup.is_complete();
+            let outline = Outline::read(repository, &path, backup.digest)?;
+            if !is_next || outline.and_then(|outline| backup.add(outline)).is_none() || backup.extension() != extension
+            {
+                return Err(Error::corrupt(format_args!("{}; {remedy}", corrupt_file(&path))));
+            }
+            backup.files.push(path);
+        }
+        Ok(backup)
+    }
+
+    /// The folders of the chain that ends in this backup, the full backup first.
+    pub fn folders(&self) -> Vec<&Path> {
+        self.earlier.iter().chain([self]).map(|backup| backup.folder.as_path()).collect()
+    }
+
+    /// The number of its cluster, unless an early build has made it.
+    pub fn cluster(&self) -> Option<u64> {
+        self.cluster
+    }
+
+    /// The hash by which an increment names this backup, once it was opened.
+    pub fn digest(&self) -> u64 {
+        self.digest
+    }
+
+    /// The number of files.
+    pub fn shards(&self) -> usize {
+        self.files.len()
+    }
+
+    /// The cut that all files show.
+    pub fn cut(&self) -> Option<ConsistentSnapshotId> {
+        self.cut.as_ref()?.parse().ok()
+    }
+
+    /// Makes a restore give each key the TTL that it had left in the backup, however old that is.
+    pub fn keep_ttls(&mut self) {
+        self.stamp = None;
+    }
+
+    /// Whether all files show one moment.
+    pub fn is_of_one_moment(&self) -> bool {
+        self.cut.is_some()
+    }
+
+    /// The number of the keys of clients.
+    pub fn keys(&self) -> usize {
+        self.rows - self.etcd_rows
+    }
+
+    /// Returns what the backup contains.
+    pub fn size(&self) -> BackupSize {
+        BackupSize {
+            keys: self.keys(),
+            keyspace_rows: if self.has_keyspaces() { self.etcd_rows } else { 0 },
+            shards: self.shards(),
+            bytes: self.bytes,
+            is_consistent: self.is_of_one_moment(),
+        }
+    }
+
+    /// The end of the keys of clients; empty for the end of all keys.
+    pub(crate) fn end_of_keys(&self) -> &'static [u8] {
+        if self.etcd_rows > 0 { RESERVED_RANGE_START } else { &[] }
+    }
+
+    /// Whether it has keyspaces of the etcd layer that can be restored.
+    pub fn has_keyspaces(&self) -> bool {
+        self.etcd_rows > 1 && self.is_of_one_moment()
+    }
+
+    /// A sentence for each part of its cluster that the backup lacks, or has in an older state.
+    pub fn gaps(&self) -> Vec<&'static str> {
+        let gaps = [
+            (
+                !self.is_of_one_moment(),
+                "the backup is per shard: each file shows a moment of its own, and may have a part of a transaction",
+            ),
+            (
+                self.lacks_etcd_rows || self.etcd_rows > 0 && !self.is_of_one_moment(),
+                "the backup leaves out the keyspaces of etcd's API, since only a backup of one moment keeps them whole",
+            ),
+            (self.lacks_ttls, "the backup lacks lifetimes, since an older build took part: those keys will stay"),
+            (
+                self.metadata.is_none(),
+                "the backup has no settings and no users, since an older build took part: a cluster without users of its own is \
+                 open to every client",
+            ),
+            (
+                self.metadata.as_ref().is_some_and(|metadata| !metadata.fresh),
+                "Prophet did not answer during the backup: users and settings are those that a node heard last",
+            ),
+        ];
+        gaps.into_iter().filter_map(|(is_there, gap)| is_there.then_some(gap)).collect()
+    }
+
+    /// A stand-in for this backup as it will be when its files end at the escaped key `end`. It serves only to begin
+    /// a [`Writer`] there.
+    pub(crate) fn continued_to(&self, end: String) -> Backup {
+        Backup { since: self.since.clone(), end, ..Backup::empty(&self.repository, &self.folder) }
+    }
+
+    /// An increment on this backup whose only file is a [run](crate::points) of its points.
+    pub(crate) fn run_on(&self, scratch: &Repository, path: PathBuf) -> Backup {
+        Backup {
+            files: vec![path],
+            starts: vec![String::new()],
+            since: Some(Link { digest: self.digest, folder: self.folder.to_string_lossy().into_owned() }),
+            cluster: self.cluster,
+            cut: self.cut.clone(),
+            ..Backup::empty(scratch, &self.folder)
+        }
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        !self.files.is_empty() && self.end.is_empty()
+    }
+
+    /// Removes the files, the last one first: after a crash the others are still the beginning of a backup.
+    pub(crate) fn discard(&mut self) -> Result<()> {
+        // In a storage without locks another backup may have continued these files, and reported them as complete.
+        if self.repository.names(&self.folder)?.iter().filter(|name| is_file_of_backup(name)).count() > self.files.len() {
+            return Err(Error::refused(format_args!("another backup into {} has added files", self.folder.display())));
+        }
+        for path in self.files.iter().rev() {
+            self.repository.remove(path)?;
+        }
+        *self = Backup { cluster: self.cluster, since: self.since.clone(), ..Backup::empty(&self.repository, &self.folder) };
+        Ok(())
+    }
+
+    /// Notes the cut of the next file.
+    fn add_cut(&mut self, cut: Option<&str>) {
+        self.cut = cut.filter(|_| self.files.is_empty() || self.cut.as_deref() == cut).map(String::from);
+    }
+
+    fn extension(&self) -> &'static str {
+        if self.since.is_some() { EXTENSION_OF_INCREMENT } else { EXTENSION }
+    }
+
+    fn next_path(&self, extension: &str) -> PathBuf {
+        self.folder.join(format!("{:06}{extension}", self.files.len() + 1))
+    }
+
+    /// Takes the next file; `None` unless it is sound and follows the others.
+    fn add(&mut self, file: Outline) -> Option<()> {
+        let (rows, sum) = file.last.trim_end().strip_prefix(LAST_LINE)?.trim_start().split_once(' ')?;
+        let of_increment = file.comments.strip_prefix(INCREMENT).and_then(|rest| rest.strip_prefix('\n'));
+        let range = format!("{FILE_HEADER_LINE}\t{}\t", self.end);
+        let (end, comments) = of_increment.unwrap_or(&file.comments).strip_prefix(&range)?.split_once('\n')?;
+        let after = |start: &str| comments.lines().find_map(|line| line.strip_prefix(start));
+        let cluster = after(CLUSTER).and_then(|id| id.parse().ok());
+        let is_sound = sum == format!("{:08x}", file.sum.finalize()) && rows == file.rows.to_string();
+        self.metadata = after(METADATA).map(serde_json::from_str).transpose().ok()?;
+        self.lacks_users = after(PROTECTED).is_some();
+        self.lacks_ttls |= cluster.is_none() || after(UNTIMED).is_some();
+        self.lacks_etcd_rows = after(WITHOUT_ETCD).is_some();
+        self.etcd_rows += after(ETCD_ROWS).map_or(Ok(0), str::parse).ok()?;
+        self.add_cut(after(CUT));
+        self.stamp = self.stamp.max(after(STAMP).map(str::parse).transpose().ok()?);
+        self.rows += after(KEYS).map_or(Ok(file.rows), str::parse).ok()?;
+        self.starts.push(std::mem::replace(&mut self.end, end.to_owned()));
+        self.sizes.push(file.bytes);
+        self.bytes += file.bytes;
+        // A copy of the file may have lost its last line end, and is sound all the same.
+        self.digest = file.digest.digest();
+        let since: Option<Link> = after(SINCE).map(serde_json::from_str).transpose().ok()?;
+        let digest = |link: &Option<Link>| link.as_ref().map(|link| link.digest);
+        let is_same_link = digest(&self.since) == digest(&since) || self.files.is_empty();
+        self.since = since;
+        let is_same_cluster = std::mem::replace(&mut self.cluster, cluster) == cluster || self.files.is_empty();
+        let is_sound = is_sound && self.etcd_rows <= self.rows;
+        (is_sound && is_same_cluster && is_same_link && of_increment.is_some() == self.since.is_some()).then_some(())
+    }
+}
+
+/// Writes a file of the rows of one shard. It gets its name in the end.
+pub(crate) struct Writer {
+    file: Box<dyn NewFile>,
+    /// The name of the file until it is complete.
+    name: String,
+    length: u64,
+    sum: crc32fast::Hasher,
+    /// The rows in the file, and the keys in its range.
+    rows: usize,
+    keys: usize,
+    etcd_rows: usize,
+    /// Whether this file has passed the row that reserves the range of the etcd layer.
+    is_in_etcd_rows: bool,
+    cluster: u64,
+    cut: Option<String>,
+    stamp: Option<u64>,
+    /// The escaped first key of its range.
+    start: String,
+    /// The escaped end of its keys.
+    pub end: String,
+}
+
+impl Writer {
+    /// Begins the next file of `backup`, for the keys of `cluster` up to `end`.
+    pub fn new(backup: &Backup, cluster: u64, cut: Option<&str>, end: &str) -> Result<Self> {
+        Writer::in_slot(0, backup, cluster, cut, end)
+    }
+
+    /// As [`Self::new`], in the unfinished file with this number.
+    pub fn in_slot(slot: usize, backup: &Backup, cluster: u64, cut: Option<&str>, end: &str) -> Result<Self> {
+        let name = unfinished(slot);
+        let file = backup.repository.create_text(&backup.folder.join(&name), &backup.next_path(backup.extension()))?;
+        let sum = crc32fast::Hasher::new();
+        let mut writer = Writer {
+            file,
+            name,
+            length: 0,
+            sum,
+            rows: 0,
+            keys: 0,
+            etcd_rows: 0,
+            is_in_etcd_rows: false,
+            cluster,
+            cut: cut.map(String::from),
+            stamp: None,
+            start: backup.end.clone(),
+            end: end.into(),
+        };
+        let kind = if backup.since.is_some() { format!("{INCREMENT}\n") } else { String::new() };
+        writer.write(&format!("{kind}{FILE_HEADER_LINE}\t{}\t{end}\n{CLUSTER}{cluster}\n", backup.end))?;
+        if let Some(link) = &backup.since {
+            writer.write(&format!("{SINCE}{}\n", serde_json::to_string(link).expect("a link is JSON")))?;
+        }
+        if let Some(cut) = cut {
+            writer.write(&format!("{CUT}{cut}\n"))?;
+        }
+        Ok(writer)
+    }
+
+    fn write(&mut self, text: &str) -> Result<()> {
+        self.sum.update(text.as_bytes());
+        self.file.append(text.as_bytes())?;
+        self.length += text.len() as u64;
+        Ok(())
+    }
+
+    /// Writes the stamp of the shard. It comes before the rows, so that `ctl load` can read the file alone.
+    pub fn add_stamp(&mut self, stamp: u64) -> Result<()> {
+        assert!(self.keys == 0 && self.stamp.is_none(), "a stamp follows rows or another stamp");
+        self.stamp = Some(stamp);
+        self.write(&stamp_line(self.stamp))
+    }
+
+    /// Adds the lines for a page with so many `keys`.
+    pub fn add(&mut self, lines: &str, keys: usize) -> Result<()> {
+        self.rows += lines.lines().filter(|line| !line.starts_with('#')).count();
+        self.keys += keys;
+        self.write(lines)
+    }
+
+    /// Counts the rows of the etcd layer among the `lines` of an exported page.
+    pub fn count_etcd_rows(&mut self, lines: &str) {
+        let first = format!("{}\t{}", escape(RESERVED_RANGE_START), escape(RESERVED_RANGE_MARKER_VALUE));
+        for line in lines.split_terminator('\n') {
+            self.is_in_etcd_rows |= line == first;
+            self.etcd_rows += usize::from(self.is_in_etcd_rows);
+        }
+    }
+
+    /// Makes the file durable under its name, and adds it to `backup`. The last file gets the users and settings.
+    pub fn finish(mut self, backup: &mut Backup, metadata: Option<Metadata>) -> Result<()> {
+        assert!(self.start == backup.end, "a file does not begin where the backup ends");
+        if backup.etcd_rows > 0 {
+            // An earlier file has the row that reserves the range of the etcd layer.
+            self.etcd_rows = self.keys;
+        }
+        let json = metadata.as_ref().map(|metadata| serde_json::to_string(metadata).expect("the metadata are JSON"));
+        let comments = [
+            backup.since.is_some().then(|| format!("{KEYS}{}\n", self.keys)),
+            (self.etcd_rows > 0).then(|| format!("{ETCD_ROWS}{}\n", self.etcd_rows)),
+            backup.lacks_etcd_rows.then(|| format!("{WITHOUT_ETCD}\n")),
+            json.map(|json| format!("{METADATA}{json}\n")),
+        ];
+        self.write(&comments.into_iter().flatten().collect::<String>())?;
+        self.write(&format!("{LAST_LINE} {} {:08x}\n", self.rows, self.sum.clone().finalize()))?;
+        if self.end.is_empty() {
+            // Unused copies go before the last file gets its name, since no command continues a complete backup.
+            for name in backup.repository.names(&backup.folder)? {
+                if is_unfinished(&name) && name != self.name {
+                    backup.repository.remove(&backup.folder.join(name))?;
+                }
+            }
+        }
+        let path = backup.next_path(backup.extension());
+        self.file.finish(&path)?;
+        backup.metadata = metadata;
+        backup.add_cut(self.cut.as_deref());
+        backup.stamp = backup.stamp.max(self.stamp);
+        backup.files.push(path);
+        backup.rows += self.keys;
+        backup.etcd_rows += self.etcd_rows;
+        backup.bytes += self.length;
+        backup.cluster = Some(self.cluster);
+        backup.starts.push(std::mem::replace(&mut backup.end, self.end));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "the test damages real files")]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::{Formats, storage::temporary_repository};
+
+    #[test]
+    fn a_damaged_file_is_reported() {
+        let (dir, repository) = temporary_repository(Formats::default());
+        let dir = dir.path();
+        let mut backup = Backup::empty(&repository, dir);
+        let _lock = lock(&repository, dir).unwrap();
+        for (number, end) in ["g\\n", ""].into_iter().enumerate() {
+            let mut writer = Writer::new(&backup, 7, Some("1.2"), end).unwrap();
+            writer.add("h\t1\n# ttl 70ms\ni\t# end\n", 2).unwrap();
+            assert_eq!(Backup::begun(&repository, dir).unwrap().shards(), number, "it is not complete yet");
+            if end.is_empty() {
+                writer.write(&format!("{PROTECTED}\n")).unwrap();
+            }
+            writer.finish(&mut backup, None).unwrap();
+        }
+        let found = Backup::open_alone(&repository, dir).unwrap();
+        assert_eq!((found.rows, found.cluster, found.lacks_users, found.gaps().len()), (4, Some(7), true, 1));
+        let is_refused = |name: &str| Backup::open_alone(&repository, dir).is_err_and(|error| error.proves_loss() && error.to_string().contains(name));
+        let sound = fs::read(&found.files[1]).unwrap();
+        for byte in 0..sound.len() - 1 {
+            let mut damaged = sound.clone();
+            damaged[byte] ^= 1;
+            fs::write(&found.files[1], damaged).unwrap();
+            assert!(is_refused("000002.rows"), "a change of byte {byte}");
+        }
+        let mut first = Backup { files: found.files[..1].to_vec(), end: "g\\n".into(), ..Backup::empty(&repository, dir) };
+        Writer::new(&first, 8, None, "").unwrap().finish(&mut first, None).unwrap();
+        assert!(is_refused("000002.rows"), "it is of another cluster");
+        fs::remove_file(&found.files[0]).unwrap();
+        assert!(is_refused("000002.rows"), "the file before it is missing");
+        // The second file would follow itself, but does not begin where the keys do.
+        fs::write(&found.files[0], sound).unwrap();
+        assert!(is_refused("000001.rows"));
+    }
+
+    #[test]
+    fn files_show_one_moment_only_if_all_name_one_cut() {
+        let (dir, repository) = temporary_repository(Formats::default());
+        let is_one = |cuts: &[Option<&str>]| {
+            let mut backup = Backup::empty(&repository, dir.path());
+            for cut in cuts {
+                backup.add_cut(*cut);
+                backup.files.push(PathBuf::new());
+            }
+            backup.is_of_one_moment()
+        };
+        let a = Some("a");
+        let b = Some("b");
+        assert!(is_one(&[a, a, a]));
+        assert!(![[a, b, b], [a, b, a], [None, a, a], [a, None, a], [a, a, None]].iter().any(|cuts| is_one(cuts)));
+    }
+
+    #[test]
+    fn a_file_of_an_older_build_is_read() {
+        let rows = "# matrixkv rows\t\t\na\t1\n";
+        let text = format!("{rows}# end 1 {:08x}\n", crc32fast::hash(rows.as_bytes()));
+        let (dir, repository) = temporary_repository(Formats::default());
+        fs::write(dir.path().join("000001.rows"), text).unwrap();
+        let backup = Backup::open(&repository, dir.path()).unwrap();
+        assert_eq!((backup.rows, backup.cluster, backup.gaps().len()), (1, None, 3));
+    }
+}

@@ -1,0 +1,191 @@
+//! The keys of a backup in ascending order. Those of an increment are merged from all backups of its chain, with one
+//! record of each in memory.
+
+use matrixkv_base::types::KeyRange;
+use matrixkv_client::row_format::unescape;
+use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
+
+use super::{
+    pairs::{Entry, Pairs},
+    parts::{self, Backup},
+    records::{Put, Record, Records},
+};
+use crate::{Error, Result};
+
+/// Bytes of files that are read ahead. The backups of a chain share them, so a longer chain takes no more memory.
+const READ_AHEAD_BYTES: usize = 2 << 20;
+/// Bytes of a batch, about.
+const BATCH_BYTES: usize = 32 << 20;
+/// Bytes that count for a row of a batch, beside its key and its value.
+const ROW_BYTES: usize = 100;
+
+/// A position in one backup of a chain.
+struct Level<'a> {
+    backup: &'a Backup,
+    next_file: usize,
+    /// Its share of [`READ_AHEAD_BYTES`].
+    piece_bytes: usize,
+    /// The file that is being read.
+    records: Option<Records<'a>>,
+    /// The next record with its key, if it has been read.
+    head: Option<(Vec<u8>, Record<'a>)>,
+    /// See [`AGED`](super::pairs::AGED).
+    aged: i64,
+    /// The last range after [`CLEARED`](super::pairs::CLEARED).
+    cleared: Option<KeyRange>,
+}
+
+/// A position in the keys of a backup.
+pub(crate) struct Rows<'a> {
+    /// The full backup first.
+    levels: Vec<Level<'a>>,
+    /// The stamp of the last backup. The TTLs of all levels are aged up to its moment.
+    stamp: Option<u64>,
+    /// The keys before this one are skipped.
+    from: Vec<u8>,
+    /// A row that was read, and not taken.
+    ahead: Option<(Vec<u8>, Entry)>,
+}
+
+impl<'a> Rows<'a> {
+    /// The keys of `backup` from `from` on.
+    pub fn new(backup: &'a Backup, from: &[u8]) -> Self {
+        let share = READ_AHEAD_BYTES.div_ceil(backup.earlier.len() + 1);
+        let level = |backup: &'a Backup| {
+            // The full backup has most bytes, and each piece is a request to a remote storage.
+            let piece_bytes = if backup.since.is_none() { share.max(READ_AHEAD_BYTES / 2) } else { share };
+            let begun = backup.starts.partition_point(|start| unescape(start).is_some_and(|start| *start <= *from));
+            Level {
+                backup,
+                next_file: begun.saturating_sub(1),
+                piece_bytes,
+                records: None,
+                head: None,
+                aged: 0,
+                cleared: None,
+            }
+        };
+        let levels = backup.earlier.iter().chain([backup]).map(level).collect();
+        Rows { levels, stamp: backup.stamp, from: from.into(), ahead: None }
+    }
+
+    /// Takes the next row, if its key `is_wanted`.
+    pub fn next_if(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Option<(Vec<u8>, Entry)>> {
+        if self.ahead.is_none() {
+            self.ahead = self.merge()?;
+        }
+        Ok(self.ahead.take_if(|(key, _)| is_wanted(key)))
+    }
+
+    /// The next rows before `end`, which is empty for the end of all keys. None are left if it is empty.
+    pub fn batch(&mut self, end: &[u8]) -> Result<Pairs> {
+        self.share_of_batch(end, 1)
+    }
+
+    /// As [`Self::batch`], for one of so many `readers` that fill a batch together.
+    pub fn share_of_batch(&mut self, end: &[u8], readers: usize) -> Result<Pairs> {
+        let mut pairs = Vec::new();
+        let mut bytes = 0;
+        while bytes < BATCH_BYTES / readers
+            && let Some((key, entry)) = self.next_if(|key| end.is_empty() || key < end)?
+        {
+            bytes += key.len() + entry.value.len() + ROW_BYTES;
+            pairs.push((key, entry));
+        }
+        Ok(pairs.into_iter().collect())
+    }
+
+    fn merge(&mut self) -> Result<Option<(Vec<u8>, Entry)>> {
+        loop {
+            self.levels.iter_mut().try_for_each(Level::fill)?;
+            let heads = self.levels.iter().filter_map(|level| level.head.as_ref().map(|(key, _)| key));
+            let Some(key) = heads.min().cloned() else { return Ok(None) };
+            let mut put = None;
+            for level in &mut self.levels {
+                put = level.apply(&key, put)?;
+            }
+            if let Some(put) = put.filter(|_| key >= self.from) {
+                return Ok(Some((key, put.into_entry(self.stamp)?)));
+            }
+        }
+    }
+}
+
+impl<'a> Level<'a> {
+    /// Reads the next record if the last one was taken.
+    fn fill(&mut self) -> Result<()> {
+        if self.head.is_some() {
+            return Ok(());
+        }
+        if let Some(records) = &mut self.records {
+            self.head = records.next()?;
+        }
+        if self.head.is_some() {
+            return Ok(());
+        }
+        self.records = None;
+        let Some(path) = self.backup.files.get(self.next_file) else { return Ok(()) };
+        // The ageing of the file before ends where this file begins.
+        let start = unescape(&self.backup.starts[self.next_file]).ok_or_else(|| parts::corrupt_file(path))?;
+        self.head = Some((start, Record::Aged(0)));
+        self.records = Some(Records::new(&self.backup.repository, path, self.piece_bytes));
+        self.next_file += 1;
+        Ok(())
+    }
+
+    /// The content of `key` in this backup, where the one before it had `earlier`.
+    fn apply(&mut self, key: &[u8], earlier: Option<Put<'a>>) -> Result<Option<Put<'a>>> {
+        while let Some((_, record)) = self.head.take_if(|(next, _)| next == key) {
+            match record {
+                Record::Aged(millis) => self.aged = millis,
+                Record::Cleared(range) => self.cleared = Some(range),
+                Record::Put(put) => return Ok(Some(put)),
+                Record::Deleted => return Ok(None),
+            }
+            self.fill()?;
+        }
+        if self.cleared.as_ref().is_some_and(|range| range.contains(key)) {
+            return Ok(None);
+        }
+        // The key was still there at the moment of this level, even if it was overdue.
+        let aged = |millis: u64| millis.saturating_sub_signed(self.aged).max(1);
+        Ok(earlier.map(|put| Put { millis: put.millis.map(aged), ..put }))
+    }
+}
+
+impl Backup {
+    /// Counts the keys of a backup whose files do not tell them.
+    pub(crate) fn count_rows(&mut self) -> Result<()> {
+        let mut count = 0;
+        let mut etcd_rows = 0;
+        self.for_each_row(|key, entry| {
+            count += 1;
+            if etcd_rows > 0 || key == RESERVED_RANGE_START && entry.value == RESERVED_RANGE_MARKER_VALUE {
+                etcd_rows += 1;
+            }
+        })?;
+        self.rows = count;
+        self.etcd_rows = etcd_rows;
+        Ok(())
+    }
+
+    /// Gives each key with its content to `take`, ascending.
+    pub fn for_each_row(&self, mut take: impl FnMut(Vec<u8>, Entry)) -> Result<()> {
+        let mut rows = Rows::new(self, &[]);
+        while let Some((key, entry)) = rows.next_if(|_| true)? {
+            take(key, entry);
+        }
+        Ok(())
+    }
+
+    /// Reads all keys as a restore would, without a cluster. [`Self::open`] has checked sums and links before.
+    pub fn verify(&self) -> Result<()> {
+        let mut count = 0;
+        self.for_each_row(|_, _| count += 1)?;
+        if count != self.rows {
+            let dir = self.folder.display();
+return Err(Error::corrupt(format_args!("{dir} should have {} keys, and gives {count}", self.rows)));
+        }
+        Ok(())
+    }
+}

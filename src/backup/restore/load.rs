@@ -1,0 +1,236 @@
+//! Writes pairs through all nodes, many at once: `ctl load` those of a file, a restore those of a backup.
+//!
+//! Neighbouring keys go in [groups] where the tool knows the shards, and otherwise one by one.
+//!
+//! Each write has a number in a client session. Repeating it with the same value is not enough: its first try may wait
+//! in a paused node, and undo what clients write after the load.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv_base::probe::probe;
+use matrixkv_client::{
+    Failure,
+    http::{Answer, format_error_response},
+    tool::{Request, ToolClient},
+};
+use matrixkv_env::Platform;
+
+use super::{groups::{self, Group}, layout::Layout, target_clock::TargetClock};
+use crate::{Entry, PATH_BYTES_MAX, Pairs};
+
+/// How hard a load tries.
+#[derive(Clone, Copy)]
+pub struct Tries {
+    /// Requests at once.
+    pub in_flight: usize,
+    /// The time after which a key is given up.
+    pub give_up: Duration,
+}
+
+/// How a load went.
+#[derive(Debug, Default)]
+pub struct Sums {
+    /// Keys that are written.
+    pub done: u64,
+    /// Keys that were there already, where only missing ones are written.
+    pub kept: u64,
+    /// Keys that were skipped, since their TTL has ended since the stamp of their file.
+    pub ended: u64,
+    /// Whether TTLs with a stamp were not shortened, since the cluster is too old to tell its time.
+    pub has_kept_ttls: bool,
+    /// Tries that did not happen, and were repeated.
+    pub tried_again: u64,
+    /// Writes with an unknown outcome, which were repeated.
+    pub repeated: u64,
+    /// The keys among `refused` whose writes have an unknown outcome, and may still take effect.
+    pub unknown: u64,
+    /// The keys that are not written, each with the reason.
+    pub refused: Vec<String>,
+    /// Whether a key was given up because the cluster did not serve it.
+    pub has_given_up: bool,
+}
+
+/// Writes all pairs, and gives `sums` with the outcomes added. `on_key` is called for each key that has one.
+pub async fn load(
+    env: &Platform,
+    nodes: &[String],
+    pairs: Pairs,
+    tries: Tries,
+    sums: Sums,
+    on_key: impl Fn() + Clone + Send + 'static,
+) -> Sums {
+    let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
+    let mut layout = Layout::read(&tool).await;
+    if let Some(layout) = &mut layout {
+        let pieces: Vec<_> =
+            pairs.iter().map(|(key, entry)| (&key[..], (key.len() + entry.value.len()) as u64)).collect();
+        layout.prepare(&tool, &pieces).await;
+    }
+    write_pairs(&tool, pairs, Present::Replace, layout.as_mut(), tries.in_flight, sums, on_key).await
+}
+
+/// The treatment of a key that the cluster has already.
+#[derive(Clone, Copy)]
+pub(super) enum Present {
+    Replace,
+    Keep,
+}
+
+/// As [`load`]. All batches of a restore share one `tool`, and so its sessions and its knowledge of silent nodes.
+pub(super) async fn write_pairs(
+    tool: &Arc<ToolClient>,
+    pairs: Pairs,
+    present: Present,
+    layout: Option<&mut Layout>,
+    in_flight: usize,
+    mut sums: Sums,
+    on_key: impl Fn() + Clone + Send + 'static,
+) -> Sums {
+    let clock = match TargetClock::for_pairs(tool, &pairs).await {
+        Ok(clock) => clock,
+        Err(why) => {
+            sums.has_given_up = true;
+            sums.refused.push(format!("{why}; --keep-ttls does without it"));
+            return sums;
+        }
+    };
+    sums.has_kept_ttls |= matches!(clock, TargetClock::Unsupported);
+    let on_key = Mutex::new(on_key);
+    let progress = Arc::new(Progress { clock, sums: Mutex::new(sums), singles: Mutex::default(), on_key });
+    // A step of a transaction has no condition of its own.
+    let singles = match layout.filter(|_| matches!(present, Present::Replace)) {
+        Some(layout) => {
+            layout.refresh(tool).await;
+            let shared = tool.clone();
+            let progress_of_groups = progress.clone();
+            let write = move |group| write_group(shared.clone(), group, progress_of_groups.clone());
+            for_each(tool.env(), Group::all(pairs, layout), in_flight.min(groups::IN_FLIGHT_MAX), write).await;
+            std::mem::take(&mut *lock(&progress.singles))
+        }
+        None => pairs.into_iter().collect(),
+    };
+    let shared = tool.clone();
+    let progress_of_singles = progress.clone();
+    let write_one = move |(key, mut entry): (Vec<u8>, Entry)| {
+        let tool = shared.clone();
+        let progress = progress_of_singles.clone();
+        async move {
+            if progress.shorten_ttl(tool.env(), &mut entry) {
+                progress.count(&key, write(&tool, &key, &entry, present).await);
+            }
+        }
+    };
+    for_each(tool.env(), singles, in_flight, write_one).await;
+    let mut sums = std::mem::take(&mut *lock(&progress.sums));
+    let retried = tool.take_retry_counts();
+    sums.tried_again += retried.after_refusal;
+    sums.repeated += retried.after_unknown_outcome;
+    sums
+}
+
+/// The state that the workers of a load share.
+struct Progress<F> {
+    clock: TargetClock,
+    sums: Mutex<Sums>,
+    /// The pairs of groups that were refused.
+    singles: Mutex<Vec<(Vec<u8>, Entry)>>,
+    on_key: Mutex<F>,
+}
+
+impl<F: Fn()> Progress<F> {
+    /// To be called just before the write, since a load may take hours. False if the key has ended, and is counted.
+    fn shorten_ttl(&self, env: &Platform, entry: &mut Entry) -> bool {
+        let is_alive = self.clock.shorten(entry, env.now());
+        if !is_alive {
+            probe!(Backups, "a restore skips a key whose TTL has ended");
+            lock(&self.sums).ended += 1;
+            lock(&self.on_key)();
+        }
+        is_alive
+    }
+
+    fn count(&self, key: &[u8], outcome: Result<Answer, Failure>) {
+        lock(&self.sums).count(key, outcome);
+        lock(&self.on_key)();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no holder panics")
+}
+
+/// Runs `work` for all `items` in their order, in up to `workers` tasks.
+async fn for_each<T: Send + 'static, F: Future<Output = ()> + Send>(
+    env: &Platform,
+    items: Vec<T>,
+    workers: usize,
+    work: impl Fn(T) -> F + Clone + Send + 'static,
+) {
+    let workers = workers.min(items.len());
+    let items = Arc::new(Mutex::new(items.into_iter()));
+    let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
+    for _ in 0..workers {
+        let items = items.clone();
+        let work = work.clone();
+        let done = done.clone();
+        env.spawn("load", async move {
+            loop {
+                let next = lock(&items).next();
+                let Some(item) = next else { break };
+                work(item).await;
+            }
+            drop(done);
+        });
+    }
+    drop(done);
+    // Resolves when every worker has dropped its end.
+    let _ = finished.recv().await;
+}
+
+async fn write_group(tool: Arc<ToolClient>, mut group: Group, progress: Arc<Progress<impl Fn()>>) {
+    group.0.retain_mut(|(_, entry)| progress.shorten_ttl(tool.env(), entry));
+    let outcome = match group.write(&tool).await {
+        Ok(false) => return lock(&progress.singles).extend(group.0),
+        Ok(true) => Ok(Answer { status: 200, tag: None, body: Default::default() }),
+        Err(failure) => Err(failure),
+    };
+    group.0.iter().for_each(|(key, _)| progress.count(key, outcome.clone()));
+}
+
+/// The value goes as it is: the escapes of JSON would make a valid value longer than a body may be.
+async fn write(tool: &ToolClient, key: &[u8], entry: &Entry, present: Present) -> Result<Answer, Failure> {
+    let duration = entry.ttl();
+    let ttl = |separator| duration.as_ref().map_or_else(String::new, |duration| format!("{separator}ttl={duration}"));
+    let path = format!("{}{}", matrixkv_client::key_path(key), ttl('?'));
+    let headers: &[_] = match present {
+        Present::Replace => &[],
+        Present::Keep => &[("if-none-match", "*")],
+    };
+    let put = Request { method: "PUT", path: &path, headers, body: &entry.value, key: Some(key) };
+    if path.len() > PATH_BYTES_MAX {
+        let path = format!("/import?key-bytes={}{}", key.len(), ttl('&'));
+        let body = [key, &entry.value].concat();
+        return tool.write(Request { method: "POST", path: &path, body: &body, ..put }).await;
+    }
+    tool.write(put).await
+}
+
+impl Sums {
+    /// Counts the outcome of a key.
+    fn count(&mut self, key: &[u8], outcome: Result<Answer, Failure>) {
+        let refusal = |why| format!("{:?}: {why}", String::from_utf8_lossy(key));
+        match outcome {
+            Ok(Answer { status: 200, .. }) => self.done += 1,
+            Ok(Answer { status: 412, .. }) => self.kept += 1,
+            Ok(answer) => self.refused.push(refusal(format_error_response(answer.status, &answer.body))),
+            Err(failure) => {
+                self.has_given_up = true;
+                self.unknown += u64::from(matches!(failure, Failure::Unknown(_)));
+                self.refused.push(refusal(format!("given up: {failure}")));
+            }
+        }
+    }
+}

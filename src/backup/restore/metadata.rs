@@ -1,0 +1,217 @@
+//! Gives a cluster the users and settings of a backup, and versions above those of the backup's cluster.
+//!
+//! Prophet has no client sessions. If a command were sent twice, the first copy could arrive after the restore and
+//! bring back a user that an administrator has removed since. So after an unknown outcome the restore only waits for
+//! the effect of its one copy, and fails if that does not show.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use matrixkv_base::types::ClusterVersion;
+use matrixkv_client::{
+    Failure,
+    api::{
+        Outcome,
+        cluster::Stores,
+        export::{BackupCommand, ExportedUser},
+        keyspaces::Keyspace,
+        settings::{self, Setting, Settings},
+        users::{Change, Role, User, Users, is_shared_keyspace},
+    },
+    http::{Answer, host_of},
+    token_hash_hex,
+    tool::{Request, ToolClient, parse_json_response},
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{Error, Result};
+
+/// The user with whose token a restore writes into a cluster that it has protected. The backup has only hashes of the
+/// tokens of its own users.
+pub(super) const RESTORER: &str = matrixkv_base::types::User::RESTORE_ADMIN;
+
+/// A node that reaches Prophet knows of a new user within this time.
+const USERS_SPREAD_WITHIN: Duration = Duration::from_secs(7);
+
+/// The interval at which the effect of a command with an unknown outcome is looked for.
+const POLL: Duration = Duration::from_millis(200);
+
+/// An administrator of the cluster into which a backup is restored.
+pub(super) struct Administrator {
+    pub tool: Arc<ToolClient>,
+    /// The time for which a request is repeated, or its effect awaited.
+    pub timeout: Duration,
+    /// Sentences about the changes, and about users and settings that stay as they are.
+    pub notes: Vec<String>,
+    /// Sentences about users and settings that the cluster has refused.
+    pub refused: Vec<String>,
+}
+
+impl Administrator {
+    /// The answer to `GET path`.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        Ok(self.tool.get(path).await?)
+    }
+
+    /// The inner error is the reason for which the cluster refuses the command. `shows_effect` judges an answer to
+    /// `GET path`, and must be false before the command.
+    async fn command(
+        &self,
+        path: &str,
+        body: impl Serialize,
+        shows_effect: impl Fn(&Answer) -> bool,
+    ) -> Result<Result<()>, Failure> {
+        let body = serde_json::to_vec(&body).expect("a command is JSON");
+        // A read finds a node that answers. A command that met a paused one could not be repeated.
+        self.tool.send_read_with_retries(Request::get("/health")).await?;
+        let why = match self.tool.command(path, &body).await {
+            Ok(answer) => {
+                return Ok(parse_json_response::<Outcome>(&answer).map(drop).map_err(Error::refused));
+            }
+            Err(Failure::Unknown(why)) => why,
+            Err(failure) => return Err(failure),
+        };
+        let env = self.tool.env();
+        let began = env.now();
+        while !self.tool.send_read_with_retries(Request::get(path)).await.is_ok_and(|answer| shows_effect(&answer)) {
+            if env.now().since(began) >= self.timeout {
+                return Err(Failure::Unknown(format!("the outcome is unknown, and it may still take effect: {why}")));
+            }
+            env.sleep(POLL).await;
+        }
+        Ok(Ok(()))
+    }
+
+    /// Makes the cluster hand out only versions above those of the backup's cluster, which had reached `generation`.
+    pub async fn skip_versions(&mut self, generation: u64) -> Result<()> {
+        let failed = |error: Error| error.context("raising the versions above those of the backup's cluster");
+        let body = serde_json::to_vec(&BackupCommand::Restore { generation }).expect("a command is JSON");
+        // A repeated or late copy changes nothing, so this command is retried like a read.
+        let request = Request { method: "POST", body: &body, ..Request::get("/backups") };
+        let answer = self.tool.send_read_with_retries(request).await.map_err(|failure| failed(failure.into()))?;
+        let Err(why) = parse_json_response::<Outcome>(&answer) else { return Ok(()) };
+        let version = self.tool.cluster_version().await.map_err(|failure| failed(failure.into()))?;
+        if version >= ClusterVersion::RELEASE_0_2_0 {
+            return Err(failed(why.into()));
+        }
+        self.notes.push(
+            "versions and fencing tokens of the backup's cluster may repeat, since some nodes run an older build or \
+             hold the upgrade open"
+                .into(),
+        );
+        Ok(())
+    }
+
+    /// Adds a user that the cluster lacks.
+    async fn add_user(&self, user: &ExportedUser) -> Result<Result<()>, Failure> {
+        let ExportedUser { name, token_hash, role, read, write, keyspace, limited_keyspace, backup } = user.clone();
+        let is_limited = limited_keyspace.is_some();
+        let keyspace = limited_keyspace.or(keyspace);
+        // A user from before cluster version 18 keeps its whole keyspace, which is not the default of `put`.
+        let prefixes_apply = is_shared_keyspace(&name, keyspace.as_deref()).then_some(is_limited);
+        let put = Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
+        self.command("/users", put, |answer| lists_user(answer, &user.name) == Some(true)).await
+    }
+
+    /// Makes this administrator the first user of the cluster of `nodes`, which takes any token until then.
+    pub async fn protect(&mut self, nodes: &[String], token: &str) -> Result<()> {
+        let nodes: Vec<_> = nodes.iter().map(|node| format!("{token}@{}", host_of(node))).collect();
+        self.tool = Arc::new(ToolClient::new(self.tool.env(), &nodes, self.timeout));
+        let token_hash = token_hash_hex(token.as_bytes());
+        let user = ExportedUser {
+            name: RESTORER.into(),
+            token_hash,
+            role: Role::Admin,
+            read: vec![],
+            write: vec![],
+            keyspace: None,
+            limited_keyspace: None,
+            backup: false,
+        };
+        self.add_user(&user).await.map_err(|failure| match failure {
+            // Without the token, a late command would lock all clients out.
+            Failure::Unknown(why) => {
+                Error::unavailable(format_args!("adding the user {RESTORER}: {why}. If the cluster then demands a token, it is {token}"))
+            }
+            refusal => refusal.into(),
+        })?
+    }
+
+    /// Removes the user that [`Self::protect`] has added, in this restore or in an earlier one. A refusal means that
+    /// the user is gone.
+    pub async fn remove_restorer(&self) -> Result<()> {
+        // The token of this restore goes with its user.
+        let is_gone = |answer: &Answer| answer.status == 401 || lists_user(answer, RESTORER) == Some(false);
+        let removed = self.command("/users", Change::Remove { name: RESTORER.into() }, is_gone).await;
+        removed.map(drop).map_err(|failure| Error::from(failure).context(format_args!("removing the user {RESTORER}")))
+    }
+
+    /// Adds the `users` whose names are not among those that the cluster has, and waits until all nodes know them.
+    pub async fn add_users(&mut self, users: &[ExportedUser], present: &[User]) -> Result<()> {
+        let is_present = |name: &str| present.iter().any(|user| user.name == name);
+        // As the only user it still protects the cluster, and the restore removes it in the end.
+        if is_present(RESTORER) && present.len() > 1 {
+            self.remove_restorer().await?;
+        }
+        // A user whose keyspace others share gets it only if it names it too.
+        let is_shared = |name: &str| {
+            let mut named = users.iter().flat_map(|user| user.keyspace.iter().chain(&user.limited_keyspace));
+            named.any(|it| it == name || it == Keyspace::DEFAULT)
+        };
+        let with_keyspace = |user: &ExportedUser| {
+            let keyspace = user.keyspace.clone().or_else(|| is_shared(&user.name).then(|| user.name.clone()));
+            ExportedUser { keyspace, ..user.clone() }
+        };
+        let users = users.iter().filter(|user| user.name != RESTORER).map(with_keyspace);
+        let (kept, mut missing): (Vec<_>, Vec<_>) = users.partition(|user| is_present(&user.name));
+        let kept = kept.iter().map(|user| format!("the cluster keeps its own user {}, with its token", user.name));
+        self.notes.extend(kept);
+        // With an administrator's token a restore that ends early can be repeated.
+        missing.sort_by_key(|user| user.role != Role::Admin);
+        let mut added = 0;
+        for user in missing {
+            let outcome = self.add_user(&user).await;
+            let outcome = outcome.map_err(|failure| Error::from(failure).context(format_args!("adding the user {}", user.name)))?;
+            added += usize::from(outcome.is_ok());
+            self.refused.extend(outcome.err().map(|why| format!("the user {} is not restored: {why}", user.name)));
+        }
+        if added > 0 {
+            self.notes.push(format!("users restored: {added}. Clients need the tokens that they had before"));
+            if self.get::<Stores>("/stores").await?.stores.len() > 1 {
+                self.tool.env().sleep(USERS_SPREAD_WITHIN).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes each setting that has another value than in `wanted`.
+    pub async fn set_settings(&mut self, wanted: &BTreeMap<String, String>) -> Result<()> {
+        let Settings { settings, .. } = self.get("/config").await?;
+        let present: BTreeMap<_, _> = settings.into_iter().map(|Setting { key, value, .. }| (key, value)).collect();
+        let mut left: Vec<_> = wanted.iter().filter(|(key, value)| present.get(*key) != Some(value)).collect();
+        // One setting limits another one, so a value may be valid only in the second round.
+        for is_last_round in [false, true] {
+            for (key, value) in std::mem::take(&mut left) {
+                let old = present.get(key).map_or("", String::as_str);
+                let change = settings::Change { key: key.clone(), value: value.clone() };
+                let outcome = self.command("/config", change, |answer| lists_setting(answer, key, value)).await;
+                match outcome.map_err(|failure| Error::from(failure).context(format_args!("changing the setting {key}")))? {
+                    Ok(()) => self.notes.push(format!("the setting {key} is {value} now, and was {old}")),
+                    Err(why) if is_last_round => self.refused.push(format!("the setting {key} is not restored: {why}")),
+                    Err(_) => left.push((key, value)),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether an answer to `GET /users` has this user; `None` for a refusal.
+fn lists_user(answer: &Answer, name: &str) -> Option<bool> {
+    Some(parse_json_response::<Users>(answer).ok()?.users.iter().any(|user| user.name == name))
+}
+
+/// Whether an answer to `GET /config` has this value.
+fn lists_setting(answer: &Answer, key: &str, value: &str) -> bool {
+    let is_wanted = |setting: &Setting| setting.key == key && setting.value == value;
+    parse_json_response::<Settings>(answer).is_ok_and(|shown| shown.settings.iter().any(is_wanted))
+}

@@ -1,0 +1,244 @@
+//! Writes a backup into a cluster: first its users, then its settings, then its keys and keyspaces. So no key is ever
+//! open to strangers, and a cluster with keys of an earlier try has all the rest.
+//!
+//! A cluster that is in use keeps its users and settings. Otherwise a restore of deleted keys would let in a user that
+//! was removed since the backup.
+
+mod groups;
+pub mod keyspaces;
+mod layout;
+pub mod load;
+mod metadata;
+pub mod rescued;
+pub mod target_clock;
+pub mod undo;
+pub mod whole_keyspaces;
+
+use std::sync::Arc;
+
+use matrixkv_client::{
+    Failure,
+    api::{
+        cluster::Prophet,
+        export::ETCD_ROWS_HEADER,
+        keys::Scanned,
+        users::{User, Users},
+    },
+    parse_page,
+    row_format::unescape,
+    token_hash_hex,
+    tool::{Request, ToolClient, parse_json_response},
+};
+use matrixkv_env::Platform;
+use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
+
+use self::{keyspaces::{Keyspace, Keyspaces}, layout::Layout, load::{Present, Sums, Tries, write_pairs}, metadata::{Administrator, RESTORER}, whole_keyspaces::Restoring};
+use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
+
+/// Places of a backup from which keys are written at once, so that several shards work.
+const READERS: usize = 4;
+
+/// The options of a restore.
+pub struct RestoreOptions {
+    /// Whether the cluster may have keys.
+    pub overwrite: bool,
+    /// How hard the keys are tried.
+    pub tries: Tries,
+    /// A secret. The restore uses it as its own token if it gives the cluster the first users.
+    pub token: String,
+}
+
+/// How a restore went.
+pub struct Restored {
+    /// The outcomes of the keys.
+    pub sums: Sums,
+    /// Sentences about users, settings and keyspaces, for the administrator.
+    pub notes: Vec<String>,
+    /// Sentences about users, settings and keyspaces that the cluster has refused.
+    pub refused: Vec<String>,
+}
+
+/// The cluster into which a backup is restored.
+struct Target {
+    /// Whether the backup is of another cluster.
+    is_new: bool,
+    /// Its users, if the backup has users to add.
+    present: Vec<User>,
+    /// Whether the restore gives it its first users. It has none so far, or only that of an earlier restore.
+    must_protect: bool,
+}
+
+impl Target {
+    async fn of(tool: &ToolClient, backup: &Backup) -> Result<Target> {
+        let Prophet { cluster_id, .. } = tool.get("/prophet").await?;
+        let is_new = backup.cluster != Some(cluster_id);
+        let has_users =
+            backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
+        let present = if is_new && has_users {
+            tool.get::<Users>("/users").await?.users
+        } else {
+            Vec::new()
+        };
+        let must_protect = is_new && has_users && present.iter().all(|user| user.name == RESTORER);
+        Ok(Target { is_new, present, must_protect })
+    }
+}
+
+/// Whether the token in the addresses of `nodes` would stop working by a [`restore`] of `backup`.
+pub async fn locks_out(env: &Platform, nodes: &[String], backup: &Backup, tries: Tries) -> bool {
+    let token = nodes.iter().find_map(|node| node.rsplit_once('@')).map(|(token, _)| token);
+    let Some((token, metadata)) = token.filter(|token| !token.is_empty()).zip(backup.metadata.as_ref()) else {
+        return false;
+    };
+    let hash = token_hash_hex(token.as_bytes());
+    if metadata.users.iter().any(|user| user.token_hash == hash) {
+        return false;
+    }
+    // The restore itself reports a cluster that does not answer.
+    let tool = ToolClient::new(env, nodes, tries.give_up);
+    tool.check_reachable().await.is_ok() && Target::of(&tool, backup).await.is_ok_and(|target| target.must_protect)
+}
+
+/// Writes `backup` through all `nodes`. `on_key` is called for each key.
+pub async fn restore(
+    env: &Platform,
+    nodes: &[String],
+    backup: &Backup,
+    RestoreOptions { overwrite, tries, token }: RestoreOptions,
+    on_key: impl Fn() + Clone + Send + 'static,
+) -> Result<Restored> {
+    let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
+    tool.check_reachable().await?;
+    let mut admin = Administrator { tool, timeout: tries.give_up, notes: Vec::new(), refused: Vec::new() };
+    let has_keys = has_keys(&admin.tool).await?;
+    if has_keys && !overwrite {
+        let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
+                   replace those of the same keys. --prefix brings back only some keys, and --keyspace one of etcd's API";
+        return Err(Error::refused(why));
+    }
+    let Target { is_new, present, must_protect } = Target::of(&admin.tool, backup).await?;
+    let metadata = backup.metadata.as_ref().filter(|_| is_new);
+    if must_protect && backup.lacks_users {
+        let why = "the backup is of a cluster with users, which an older build did not export. Its keys would be open \
+                   to every client: add an administrator first (`ctl user add NAME --role admin`)";
+        return Err(Error::refused(why));
+    }
+    if must_protect && metadata.is_some_and(|metadata| metadata.users.iter().all(|user| user.name == RESTORER)) {
+        return Err(Error::refused(format_args!(
+            "the only user of the backup is {RESTORER}, which is not restored. Its keys would be open to every client: \
+             add an administrator first (`ctl user add NAME --role admin`)"
+        )));
+    }
+    let gets_users = is_new && !has_keys || must_protect;
+    let gets_settings = is_new && !has_keys;
+    if backup.metadata.is_some() && !gets_settings {
+        let kept = if gets_users { "settings" } else { "users and settings" };
+        admin.notes.push(format!("the cluster keeps its {kept}, since it is in use"));
+    }
+
+    if is_new {
+        admin.skip_versions(backup.metadata.as_ref().map_or(0, |metadata| metadata.generation)).await?;
+    }
+    if must_protect && present.is_empty() {
+        admin.protect(nodes, &token).await?;
+    }
+    let tool = admin.tool.clone();
+    let written = async {
+        // Before the users, whose clients may be waiting to sign in.
+        let keyspaces = Restoring::begin(&tool, backup).await?;
+        if let Some(metadata) = metadata.filter(|_| gets_users) {
+            admin.add_users(&metadata.users, &present).await?;
+        }
+        if let Some(why) = admin.refused.first().filter(|_| must_protect) {
+            return Err(Error::refused(why));
+        }
+        if let Some(metadata) = metadata.filter(|_| gets_settings) {
+            admin.set_settings(&metadata.settings).await?;
+        }
+        let sums = write_keys(&admin.tool, backup, tries.in_flight, on_key).await?;
+        if !sums.has_given_up {
+            for outcome in keyspaces.fill(backup).await {
+                match outcome {
+                    Ok(note) => admin.notes.push(note),
+                    Err(why) => admin.refused.push(why.to_string()),
+                }
+            }
+        }
+        Ok(sums)
+    };
+    let mut sums = written.await;
+    if must_protect {
+        let removed = admin.remove_restorer().await;
+        admin.refused.extend(removed.err().map(|why| format!("the restore's own user is not removed: {why}")));
+        sums =
+            sums.map_err(|error| error.with_message(format_args!("{error}. Another try may need the token of one of the backup's administrators")));
+    }
+    Ok(Restored { sums: sums?, notes: admin.notes, refused: admin.refused })
+}
+
+/// Whether clients of any protocol have keys in the cluster.
+async fn has_keys(tool: &ToolClient) -> Result<bool, Failure> {
+    let answer = tool
+        .send_read_with_retries(Request {
+            headers: &[ETCD_ROWS_HEADER],
+            ..Request::get("/scan?limit=1&consistent=false")
+        })
+        .await?;
+    let is_empty =
+        parse_json_response::<Scanned>(&answer).map_err(|error| Failure::Invalid(error.to_string()))?.rows.is_empty();
+    let first = parse_page(&answer.body).and_then(|page| page.rows.into_iter().next());
+    if first.is_some_and(|(key, value)| key == RESERVED_RANGE_START && value == RESERVED_RANGE_MARKER_VALUE) {
+        return Ok(!Keyspaces::of(tool).list().await?.iter().all(Keyspace::is_free));
+    }
+    Ok(!is_empty)
+}
+
+/// A key that is refused for good costs no other key. If the cluster does not serve, the later batches are not tried.
+async fn write_keys(
+    tool: &Arc<ToolClient>,
+    backup: &Backup,
+    in_flight: usize,
+    on_key: impl Fn() + Clone + Send + 'static,
+) -> Result<Sums> {
+    // The files of an increment have only changes, so those of the full backup tell where the data lie.
+    let full = backup.earlier.first().unwrap_or(backup);
+    let starts: Vec<_> = full
+        .starts
+        .iter()
+        .map(|start| unescape(start))
+        .collect::<Option<_>>()
+        .ok_or_else(|| Error::corrupt("the first key of a file is damaged"))?;
+    let pieces: Vec<_> = starts.iter().map(Vec::as_slice).zip(full.sizes.iter().copied()).collect();
+    let mut layout = Layout::read(tool).await;
+    if let Some(layout) = &mut layout {
+        layout.prepare(tool, &pieces).await;
+    }
+    let end = backup.end_of_keys();
+    let starts = &starts[..starts.partition_point(|start| end.is_empty() || **start < *end)];
+    let firsts: Vec<_> = starts.chunks(starts.len().div_ceil(READERS)).map(|files| &files[0][..]).collect();
+    let ends = firsts.iter().skip(1).copied().chain([end]);
+    let mut readers: Vec<_> = firsts.iter().map(|first| Rows::new(backup, first)).zip(ends).collect();
+    let mut read_batch = || {
+        let mut pairs = Pairs::new();
+        for (rows, end) in &mut readers {
+            pairs.append(&mut rows.share_of_batch(end, firsts.len())?);
+        }
+        Ok::<_, Error>(pairs)
+    };
+    let mut sums = Sums::default();
+    let mut pairs = read_batch()?;
+    while !sums.has_given_up && !pairs.is_empty() {
+        // The nodes work on one batch while this task reads the next one.
+        let (done, written) = tokio::sync::oneshot::channel();
+        let own_tool = tool.clone();
+        let on_key = on_key.clone();
+        tool.env().spawn("load", async move {
+            let sums = write_pairs(&own_tool, pairs, Present::Replace, layout.as_mut(), in_flight, sums, on_key).await;
+            let _ = done.send((sums, layout));
+        });
+        let next = read_batch();
+        (sums, layout) = written.await.map_err(|_| Error::refused("the restore is interrupted"))?;
+        pairs = next?;
+    }
+    Ok(sums)
+}

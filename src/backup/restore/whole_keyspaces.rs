@@ -1,0 +1,179 @@
+//! Restores the keyspaces of the etcd layer that a backup has, each wholly or not at all.
+
+use std::collections::BTreeMap;
+
+use matrixkv_client::{Failure, tool::ToolClient};
+use matrixkv_env::Platform;
+use matrixkv_etcd::rows::{self, Head, RESERVED_RANGE_START};
+
+use super::{keyspaces::{Closed, InUse, Keyspace, Keyspaces}, load::Tries, undo::Selection};
+use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
+
+/// A sentence for the administrator; an error if a keyspace is not restored.
+pub type Outcome = Result<String>;
+
+/// The heads of a backup's keyspaces, and the owner of the one without a name.
+#[derive(Default)]
+pub(super) struct Contents {
+    pub heads: Vec<(String, Option<Head>)>,
+    pub default_owner: Option<String>,
+}
+
+impl Contents {
+    /// A head lies behind most rows of its keyspace, and decides whether those are restored. So they are read twice.
+    fn read(backup: &Backup) -> Result<Contents> {
+        if !backup.has_keyspaces() {
+            return Ok(Contents::default());
+        }
+        let mut contents = Contents::default();
+        let mut rows = Rows::new(backup, RESERVED_RANGE_START);
+        while let Some((key, entry)) = rows.next_if(|_| true)? {
+            if key == rows::default_keyspace_owner_key() {
+                contents.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
+            } else if let Some(name) = rows::RowKeyBuilder::keyspace_of(&key)
+                .filter(|name| key == rows::RowKeyBuilder::for_keyspace(name).head_row_key())
+            {
+                contents.heads.push((name.into(), Head::decode_row(Some(&entry.value.into())).ok()));
+            }
+        }
+        // An unused keyspace must stay so, or it would hide the one that its user has inherited.
+        contents.heads.retain(|(_, head)| !head.as_ref().is_some_and(Head::is_open_and_never_written));
+        Ok(contents)
+    }
+}
+
+/// Restores the keyspaces with these `titles`, and changes nothing else. With `overwrite` they may be in use.
+pub async fn restore_keyspaces(
+    env: &Platform,
+    nodes: &[String],
+    backup: &Backup,
+    titles: &[String],
+    overwrite: bool,
+    tries: Tries,
+) -> Result<Vec<Outcome>> {
+    let mut contents = Contents::read(backup)?;
+    // The user who has inherited the keyspace without a name has no other one.
+    let is_owner = |title: &String| {
+        contents.default_owner.as_ref() == Some(title) && contents.heads.iter().all(|(name, _)| name != title)
+    };
+    let titles =
+        Vec::from_iter(titles.iter().map(|title| if is_owner(title) { Keyspace::title_of("") } else { title }));
+    let all = Vec::from_iter(contents.heads.iter().map(|(name, _)| Keyspace::title_of(name)));
+    if let Some(missing) = titles.iter().find(|title| !all.contains(title)) {
+        let others = if all.is_empty() { "none".into() } else { all.join(", ") };
+        return Err(Error::refused(format_args!("the backup has no keyspace {missing:?}; it has {others}")));
+    }
+    contents.heads.retain(|(name, _)| titles.contains(&Keyspace::title_of(name)));
+    contents.default_owner.take_if(|_| contents.heads.iter().all(|(name, _)| !name.is_empty()));
+    Selection::check_cluster(env, nodes, backup, tries).await?;
+    let tool = ToolClient::new(env, nodes, tries.give_up);
+    let in_use = if overwrite { InUse::Replace } else { InUse::Refuse };
+    Ok(Restoring::close(&tool, contents, in_use).await.fill(backup).await)
+}
+
+/// Gives the keyspace without a name to `owner`, if it `is_copied` or unused.
+async fn give_default(keyspaces: &Keyspaces<'_>, owner: &str, is_copied: bool) -> Option<Outcome> {
+    // The owner of the copied keyspace must not get the keys that this cluster has in its place.
+    let given = match keyspaces.read("").await {
+        Ok(present) if is_copied || present.is_unused() => keyspaces.give(owner).await,
+        Ok(_) => return None,
+        Err(failure) => Err(failure),
+    };
+    let title = Keyspace::title_of("");
+    Some(match given {
+        Ok(()) => Ok(format!("the etcd keyspace {title} belongs to {owner}")),
+        Err(failure) => Err(Error::from(failure).context(format_args!("the etcd keyspace {title} is not given to {owner}"))),
+    })
+}
+
+/// The keyspaces of a backup, which are closed in the cluster and wait for their rows. Otherwise a client would find
+/// its keyspace empty, and its first write would keep the restore out.
+pub(super) struct Restoring<'a> {
+    /// Ascending, each with its name and its head in the backup.
+    closed: Vec<(String, Head, Closed<'a>)>,
+    outcomes: Vec<Outcome>,
+}
+
+impl<'a> Restoring<'a> {
+    /// Closes each keyspace of `backup` that is free in the cluster.
+    pub async fn begin(tool: &'a ToolClient, backup: &Backup) -> Result<Self> {
+        Ok(Restoring::close(tool, Contents::read(backup)?, InUse::Refuse).await)
+    }
+
+    /// A refused keyspace costs no other.
+    pub async fn close(tool: &'a ToolClient, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
+        let mut restoring = Restoring { closed: Vec::new(), outcomes: Vec::new() };
+        if heads.is_empty() && default_owner.is_none() {
+            return restoring;
+        }
+        let keyspaces = Keyspaces::of(tool);
+        for (name, head) in heads {
+            let closed = match head {
+                Some(head) if head.is_closed => {
+                    Err(Error::refused("a restore, import or deletion was under way when it was copied"))
+                }
+                Some(head) => {
+                    keyspaces.take(&name, in_use).await.map(|closed| (head, closed)).map_err(Error::from)
+                }
+                None => Err(Error::refused("its head row is malformed")),
+            };
+            match closed {
+                Ok((head, closed)) => restoring.closed.push((name, head, closed)),
+                Err(why) => restoring.outcomes.push(outcome(&name, Err(why))),
+            }
+        }
+        if let Some(owner) = default_owner {
+            let has_default = restoring.closed.iter().any(|(name, ..)| name.is_empty());
+            restoring.outcomes.extend(give_default(&keyspaces, &owner, has_default).await);
+        }
+        restoring
+    }
+
+    /// Writes their rows, and opens them.
+    pub async fn fill(mut self, backup: &Backup) -> Vec<Outcome> {
+        let mut source = Rows::new(backup, RESERVED_RANGE_START);
+        for (name, head, closed) in self.closed {
+            self.outcomes.push(outcome(&name, fill_one(closed, &mut source, &head).await));
+        }
+        self.outcomes
+    }
+
+    /// As [`Self::fill`], with the rows of each keyspace in memory.
+    pub async fn fill_from(mut self, mut rows: BTreeMap<String, Pairs>) -> Vec<Outcome> {
+        for (name, head, mut closed) in self.closed {
+            let filled = async {
+                closed.write_copied(rows.remove(&name).unwrap_or_default(), &head).await?;
+                closed.open_raised(&head).await
+            };
+            self.outcomes.push(outcome(&name, filled.await.map_err(ended_early)));
+        }
+        self.outcomes
+    }
+}
+
+/// The sentence for a keyspace that has got this revision, or has failed.
+fn outcome(name: &str, revision: Result<i64>) -> Outcome {
+    let title = Keyspace::title_of(name);
+    match revision {
+        Ok(revision) => Ok(format!("the etcd keyspace {title} is restored, at revision {revision}")),
+        Err(error) => Err(error.context(format_args!("the etcd keyspace {title} is not restored"))),
+    }
+}
+
+fn ended_early(failure: Failure) -> Error {
+    let error = Error::from(failure);
+    error.with_message(format_args!("{error}. It serves nothing until a restore is complete"))
+}
+
+/// Returns the new revision. `source` stands at the rows of this keyspace, or before them.
+async fn fill_one(mut closed: Closed<'_>, source: &mut Rows<'_>, head: &Head) -> Result<i64> {
+    let all = closed.rows.keyspace_range();
+    while source.next_if(|key| *key < *all.start)?.is_some() {}
+    loop {
+        let pairs = source.batch(&all.end)?;
+        if pairs.is_empty() {
+            return closed.open_raised(head).await.map_err(ended_early);
+        }
+        closed.write_copied(pairs, head).await.map_err(ended_early)?;
+    }
+}

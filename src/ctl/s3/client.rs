@@ -1,0 +1,157 @@
+//! Sends signed requests to one bucket, and repeats those that may succeed later.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use http::Response;
+use matrixkv_backup::{ErrorKind, Result};
+use matrixkv_env::Backoff;
+use md5::{Digest as _, Md5};
+use rusty_s3::{Bucket, Credentials, S3Action};
+
+use super::{
+    account::{Account, CredentialSource},
+    endpoint::{Endpoint, HttpRequest},
+    failure::{CONFLICT, Failure, Service},
+};
+
+/// The time for which a request is repeated after its first failure. A server may restart within it.
+const RETRY_TIME: Duration = Duration::from_secs(60);
+/// Tries of a request while the endpoint has never answered, and so is probably wrong.
+const FIRST_CONTACT_TRIES: u32 = 3;
+/// The backoff doubles from the first to the second.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
+/// The timeout of a request is a fixed time, and the time for its bytes at the slowest rate.
+const TIMEOUT_MIN: Duration = Duration::from_secs(15);
+const BYTES_PER_SECOND_MIN: usize = 64 << 10;
+/// Each try has a signature of its own. This time also covers a clock that is behind.
+const SIGNATURE_LASTS: Duration = Duration::from_secs(15 * 60);
+
+/// The parts of a request that are not signed.
+#[derive(Clone)]
+pub(super) struct Request {
+    pub header: Option<(&'static str, String)>,
+    pub body: Bytes,
+    pub timeout: Duration,
+    pub is_repeated: bool,
+}
+
+impl Request {
+    pub fn empty() -> Request {
+        Request::with_body(Bytes::new())
+    }
+
+    pub fn with_body(body: Bytes) -> Request {
+        Request { header: None, timeout: timeout_for(body.len()), body, is_repeated: true }
+    }
+
+    /// Asks for so many `bytes` from `offset` on, which are at least one.
+    pub fn for_range(offset: u64, bytes: usize) -> Request {
+        let range = format!("bytes={offset}-{}", offset + bytes as u64 - 1);
+        Request { header: Some(("range", range)), timeout: timeout_for(bytes), ..Request::empty() }
+    }
+}
+
+fn timeout_for(bytes: usize) -> Duration {
+    TIMEOUT_MIN + Duration::from_secs((bytes / BYTES_PER_SECOND_MIN) as u64)
+}
+
+/// The method and the signed target of a request.
+pub(super) struct Signed {
+    method: &'static str,
+    target: String,
+}
+
+pub(super) fn sign<'a, A: S3Action<'a>>(action: A) -> Signed {
+    let url = action.sign(SIGNATURE_LASTS);
+    Signed { method: A::METHOD.to_str(), target: format!("{}?{}", url.path(), url.query().unwrap_or_default()) }
+}
+
+/// Builds and signs a request. Each attempt calls it again, since the credentials may have been renewed.
+pub(super) type Action<'a> = &'a dyn Fn(&Bucket, Option<&Credentials>) -> Signed;
+
+pub(super) struct Client {
+    pub bucket: Bucket,
+    credentials: CredentialSource,
+    endpoint: Endpoint,
+    has_responded: AtomicBool,
+}
+
+impl Client {
+    pub fn new(account: Account, bucket: &str) -> Result<Client> {
+        let bucket = account.bucket(bucket)?;
+        let endpoint = Endpoint::new(bucket.base_url().as_str(), "AWS_ENDPOINT_URL")?;
+        Ok(Client { bucket, credentials: account.credentials, endpoint, has_responded: false.into() })
+    }
+
+    /// Returns the response to `action`, if it succeeds.
+    pub fn call(&self, action: Action<'_>, request: &Request) -> Result<Response<Bytes>, Failure> {
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut first_failure = None;
+        let mut tries = 0;
+        loop {
+            let failure = match self.authorize_and_send(action, request) {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
+            };
+            tries += 1;
+            let is_over = if self.has_responded.load(Ordering::Relaxed) {
+                first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIME
+            } else {
+                tries >= FIRST_CONTACT_TRIES
+            };
+            // A conflict ends a multipart upload for good.
+            let has_ended_upload = failure.has_code(CONFLICT) && action(&self.bucket, None).method == "POST";
+            if is_over || has_ended_upload || !request.is_repeated || !failure.is_transient() {
+                return Err(failure);
+            }
+            let delay = backoff.next_delay();
+            thread::sleep(self.endpoint.env.rng().duration(delay / 2, delay));
+        }
+    }
+
+    fn authorize_and_send(&self, action: Action<'_>, request: &Request) -> Result<Response<Bytes>, Failure> {
+        let identity = match &self.credentials {
+            CredentialSource::Fixed(credentials) => return self.send(action, credentials, request),
+            CredentialSource::WebIdentity(identity) => identity,
+        };
+        let credentials = identity.credentials()?;
+        match self.send(action, &credentials, request) {
+            // The credentials were revoked, or they have expired early by the clock of this machine.
+            Err(failure) if failure.kind() == ErrorKind::CredentialsRefused => {
+                identity.discard(&credentials);
+                self.send(action, &identity.credentials()?, request)
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn send(&self, action: Action<'_>, credentials: &Credentials, request: &Request) -> Result<Response<Bytes>, Failure> {
+        let Signed { method, target } = action(&self.bucket, Some(credentials));
+        let mut headers = Vec::from_iter(request.header.clone());
+        // A bucket with Object Lock refuses a write without a checksum. All servers know this kind, unlike the newer ones.
+        if method == "PUT" {
+            headers.push(("content-md5", BASE64_STANDARD.encode(Md5::digest(&request.body))));
+        }
+        let response = self.endpoint.send(HttpRequest {
+            method,
+            target,
+            headers,
+            body: request.body.clone(),
+            timeout: request.timeout,
+            has_token: credentials.token().is_some(),
+        });
+        self.has_responded.fetch_or(response.is_ok(), Ordering::Relaxed);
+        let response = Failure::check(Service::S3, response)?;
+        if method == "POST" && String::from_utf8_lossy(response.body()).contains("<Error") {
+            return Err(Failure::refusal(Service::S3, &response));
+        }
+        Ok(response)
+    }
+}
