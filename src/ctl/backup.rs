@@ -198,8 +198,12 @@ async fn run_once(context: Context, args: &BackupArgs) -> matrixkv_backup::Resul
         print_verified(&series::open_backup(&context, &[&args.since[..], std::slice::from_ref(&args.dir)].concat())?)
     } else if let Some(keep) = args.keep {
         let increments = args.increments.unwrap_or(0) as usize;
-        series::add_backup(&context, &args.dir, RunOptions { keep: keep as usize, increments, moments, pace: args.pace() })
-            .await
+        series::add_backup(
+            &context,
+            &args.dir,
+            RunOptions { keep: keep as usize, increments, moments, pace: args.pace() },
+        )
+        .await
     } else {
         series::back_up_to_dir(&context, &args.dir, &args.since, args.pace(), moments).await
     }

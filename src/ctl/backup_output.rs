@@ -67,7 +67,8 @@ impl BackupOutput {
             }
             Event::BackupCopied { dir, base, size, read_bytes, elapsed } => {
                 let BackupSize { keys, shards, bytes, is_consistent, .. } = *size;
-                let increment = base.map(|base| format!(", as {} of changes since {}", BinaryBytes(bytes), shown(base)));
+                let increment =
+                    base.map(|base| format!(", as {} of changes since {}", BinaryBytes(bytes), shown(base)));
                 let folder = dir.display().to_string();
                 let message = format!(
                     "{keys} keys of {shards} shards are in {folder} ({} in {elapsed:.1?}){}",

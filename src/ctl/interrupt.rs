@@ -17,7 +17,10 @@ static CAUGHT_SIGNAL: OnceLock<Signal> = OnceLock::new();
 
 /// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal. `work`
 /// gets the flag too, for the steps that have no `await` at which they could be cancelled.
-pub(super) async fn until_signal(env: &Platform, work: impl AsyncFnOnce(env::Signal) -> CommandStatus) -> CommandStatus {
+pub(super) async fn until_signal(
+    env: &Platform,
+    work: impl AsyncFnOnce(env::Signal) -> CommandStatus,
+) -> CommandStatus {
     let stopped = catch_stop_signals(env, SIGNAL_CLEANUP_TIMEOUT);
     let exit_status = tokio::select! {
         () = stopped.raised() => CommandStatus::Failed,

@@ -46,8 +46,8 @@ macro_rules! eprintln {
 
 mod args;
 mod backup;
-mod backups;
 mod backup_output;
+mod backups;
 mod bench;
 mod csv;
 mod daily;
@@ -184,8 +184,8 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus> {
     // For a backup with `--at`, check the destination and then wait for the time of day. Do this before reading the
     // token, since the token's file may be replaced during the wait.
     if let CtlCommand::Backup(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
-        let tried = crate::runtime()
-            .block_on(async { backup.check_place(&RealEnv::connected(None, None).into_platform()) });
+        let tried =
+            crate::runtime().block_on(async { backup.check_place(&RealEnv::connected(None, None).into_platform()) });
         if let Err(error) = tried {
             return Ok(progress::failed(&error));
         }

@@ -14,9 +14,7 @@ pub(super) fn bucket_and_key(path: &Path) -> Result<(&str, &str)> {
     let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || ".-_".contains(letter);
     if !bucket.starts_with(|letter: char| letter.is_ascii_alphanumeric()) || !bucket.chars().all(is_plain) {
-        bail!(
-            "the URL names no valid bucket; {VALID}, and credentials and endpoint come from AWS's variables"
-        );
+        bail!("the URL names no valid bucket; {VALID}, and credentials and endpoint come from AWS's variables");
     }
     // HTTP would resolve the dots, and so name another object than a listing does.
     if !key.is_empty() && key.split('/').any(|part| matches!(part, "" | "." | "..")) {
@@ -46,9 +44,7 @@ pub(crate) fn place(given: &Path) -> Result<PathBuf> {
         && scheme.chars().all(is_in_scheme)
         && (rest.starts_with('/') || scheme.eq_ignore_ascii_case("s3"))
     {
-        bail!(
-            "this URL with `{scheme}:` is not supported; {VALID}. Put ./ before a folder of that name"
-        );
+        bail!("this URL with `{scheme}:` is not supported; {VALID}. Put ./ before a folder of that name");
     }
     Ok(expand_home(given))
 }

@@ -3,7 +3,11 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use clap::{ArgGroup, Args};
-use matrixkv_backup::{self as backup, Backup, Error, ErrorKind, Formats, Identities, Preview, RestoreOptions, Restored, Result, ScratchStorage, Selection, series::{self, RestoreTarget, RestoreTime}};
+use matrixkv_backup::{
+    self as backup, Backup, Error, ErrorKind, Formats, Identities, Preview, RestoreOptions, Restored, Result,
+    ScratchStorage, Selection,
+    series::{self, RestoreTarget, RestoreTime},
+};
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::{api::cluster::Prophet, tool::ToolClient};
 use matrixkv_env::Platform;
@@ -15,8 +19,7 @@ use super::{
     backup_output::BackupOutput,
     load, progress,
     restore_time::parse_restore_time,
-    retry_options,
-    usage_error,
+    retry_options, usage_error,
     user::new_token,
 };
 use crate::{

@@ -18,6 +18,7 @@ mod disk;
 mod host;
 mod net;
 pub mod recording;
+mod thread;
 mod time;
 mod trace;
 
@@ -32,6 +33,7 @@ pub use disk::{Among, DiskCounters, Image, SimDisk, SimFile};
 pub use host::{HostSetup, Witness};
 pub use net::{KillKind, NameTrouble, Net, NetCounters, Policy, SimListener, SimStream};
 pub use recording::{NodeState, Recording};
+pub use thread::{block_thread, run_on_thread};
 pub use time::{Clock, WallClock, now, pause};
 pub use trace::Trace;
 

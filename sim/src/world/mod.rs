@@ -418,12 +418,10 @@ impl World {
         self.env(self.watcher_number())
     }
 
-    /// Starts the watcher's machine like [`Self::watcher_env`], optionally with its own wall clock. Also returns the
-    /// machine's disk.
-    pub fn watcher_env_and_disk(&self, wall_clock: Option<WallClock>) -> (Platform, SimDisk) {
+    /// Creates a `Platform` like [`Self::watcher_env`], with a wall clock of its own.
+    pub fn watcher_env_with_clock(&self, wall_clock: WallClock) -> Platform {
         let number = self.watcher_number();
-        let disk = new_disk(&self.0.knobs, number, &self.0.trace);
-        (self.setup(number, disk.clone()).start_client(wall_clock), disk)
+        self.setup(number, new_disk(&self.0.knobs, number, &self.0.trace)).start_client(Some(wall_clock))
     }
 
     /// Returns the watcher's network number.
@@ -443,12 +441,7 @@ impl World {
 
     /// Creates a `Platform` for the client with network number `number`, for use on that client's machine.
     pub fn env(&self, number: usize) -> Platform {
-        self.env_with(number, new_disk(&self.0.knobs, number, &self.0.trace))
-    }
-
-    /// Creates a client's `Platform` like `env`, but with the given `disk`.
-    pub(crate) fn env_with(&self, number: usize, disk: SimDisk) -> Platform {
-        self.setup(number, disk).start_client(None)
+        self.setup(number, new_disk(&self.0.knobs, number, &self.0.trace)).start_client(None)
     }
 
     fn setup(&self, node: usize, disk: SimDisk) -> HostSetup {

@@ -10,7 +10,10 @@ use matrixkv_sim::{
     plan::Plan,
     target::Target,
     testing::Test,
-    workload::{Backups, Transactions},
+    workload::{
+        Backups, Transactions,
+        backups::{LastingProblem, SimStorage},
+    },
 };
 
 use crate::support::*;
@@ -46,7 +49,7 @@ pub fn a_chain_of_increments_restores_exactly() {
     at_least(&report, "backups restored", 1);
 }
 
-/// Exercises `backup::points`: transactions commit and shards split while leaders are killed, and then one restore
+/// Exercises `backup::series`: transactions commit and shards split while leaders are killed, and then one restore
 /// point is restored.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
@@ -58,13 +61,27 @@ fn each_point_of_a_continuous_backup_shows_its_cut() {
     at_least(&report, "backups restored", 1);
 }
 
+/// Exercises `backup::series::follow` with its own timing: it goes on beside each problem that allows it, and exits at
+/// the others.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_continuous_backup_goes_on_or_exits() {
+    use LastingProblem::*;
+    for problem in [SlowListings, CutOffLeader, ExpiredCredentials, StorageDown, StorageHangs, StorageFull] {
+        let backups = Backups { backs_up: true, lasting_backup_problem: Some(problem), ..Backups::default() };
+        let report = must_hold(Knobs { clients: 1, ..patient(Knobs::usual()) }.with(backups), Plan::empty(secs(4)));
+        at_least(&report, "lasting problems of a continuous backup", 1);
+    }
+}
+
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_failed_backup_names_the_error_of_each_node() {
     Test::new().seeds(0..1).plan("heal-at = '1s'").run(|sim| async move {
         let (nodes, pace) = (["node0:1".to_owned(), "node1:2".to_owned()], Pace { rate: None, page_bytes: 4096 });
-        let copied = back_up(sim.env().platform(), &nodes, Path::new("/backup"), pace, Moments::One, |_| {}).await;
-        let why = copied.err().expect("no node has such a port");
+        let context = SimStorage::default().context(sim.env().platform(), &nodes);
+        let copied = back_up(&context, Path::new("/backup"), None, pace, Moments::One).await;
+        let why = copied.err().expect("no node has such a port").to_string();
         assert!(why.contains("node0:1: not sent") && why.contains("node1:2: not sent"), "{why}");
     });
 }

@@ -136,7 +136,13 @@ pub async fn back_up(
     backup.gaps().iter().for_each(|gap| context.note(gap));
     let read_bytes = lock(&meter).bytes;
     let base = base.map(|base| &*base.folder);
-    context.report(Event::BackupCopied { dir, base, size: &backup.size(), read_bytes, elapsed: env.now().since(began) });
+    context.report(Event::BackupCopied {
+        dir,
+        base,
+        size: &backup.size(),
+        read_bytes,
+        elapsed: env.now().since(began),
+    });
     Ok(backup)
 }
 
@@ -275,7 +281,8 @@ impl<'a> Copier<'a> {
         if attempts.count == if self.is_snapshot_given { ATTEMPTS_PER_SNAPSHOT } else { ATTEMPTS_MAX } {
             return Err(Error::unavailable(attempts.describe(&self.nodes)));
         }
-        let is_snapshot_stuck = attempts.count.is_multiple_of(ATTEMPTS_PER_SNAPSHOT) && self.source.snapshot().is_some();
+        let is_snapshot_stuck =
+            attempts.count.is_multiple_of(ATTEMPTS_PER_SNAPSHOT) && self.source.snapshot().is_some();
         if is_snapshot_stuck && self.may_take_snapshot() {
             self.source = Source::NextSnapshot;
         }
@@ -306,7 +313,9 @@ impl<'a> Copier<'a> {
             _ if self.is_snapshot_given => return error,
             ErrorKind::Unauthorized | ErrorKind::Refused => return error,
             ErrorKind::SnapshotExpired => {
-                format!("{SNAPSHOTS_MAX} snapshots have expired before the backup was complete: {error}. {kept}; {retry}")
+                format!(
+                    "{SNAPSHOTS_MAX} snapshots have expired before the backup was complete: {error}. {kept}; {retry}"
+                )
             }
             ErrorKind::Unavailable => format!("{error}. {kept}; {retry}"),
             ErrorKind::NotFound | ErrorKind::Corrupt | ErrorKind::NoKey => format!("{error}. {kept}"),
@@ -329,7 +338,8 @@ impl<'a> Copier<'a> {
             self.keep_alive = Some(keep_alive(self.context, &cut));
             self.source = Source::Snapshot(cut);
         }
-        let is_other_moment = self.source.snapshot().is_some_and(|snapshot| self.backup.cut.as_deref() != Some(snapshot));
+        let is_other_moment =
+            self.source.snapshot().is_some_and(|snapshot| self.backup.cut.as_deref() != Some(snapshot));
         let from = if is_other_moment { String::new() } else { self.backup.end.clone() };
         if self.ahead.has(&from) {
             probe!(Backups, "a backup has begun to copy a shard before its turn");
@@ -416,7 +426,8 @@ impl<'a> Copier<'a> {
         if of_files != cluster {
             let dir = self.backup.folder.display();
             let of_files = ClusterId(of_files);
-            let message = format!("{dir} has the beginning of a backup of {of_files}, and {foreign}; name another folder");
+            let message =
+                format!("{dir} has the beginning of a backup of {of_files}, and {foreign}; name another folder");
             return Err(Error::refused(message));
         }
         Ok(cluster)

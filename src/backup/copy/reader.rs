@@ -3,12 +3,27 @@
 use std::{sync::Mutex, time::Duration};
 
 use matrixkv_base::{buggify::buggify, types::Instant};
-use matrixkv_client::{Client, api::export::{self, ETCD_ROWS_HEADER, Next, Page}, http::{Answer, RequestError}, row_format::{escape, unescape}};
+use matrixkv_client::{
+    Client,
+    api::export::{self, ETCD_ROWS_HEADER, Next, Page},
+    http::{Answer, RequestError},
+    row_format::{escape, unescape},
+};
 use matrixkv_env::Platform;
 use matrixkv_etcd::rows::{Head, RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START, RowKeyBuilder};
 
-use super::{ahead::SHARDS_AT_ONCE, history::{DeadRows, remove_rows, reserved_rows}};
-use crate::{Error, PATH_BYTES_MAX, Result, error::{parse_response, parse_snapshot_response}, files::{changes::{Changes, all_rows}, parts::{Backup, Writer}}};
+use super::{
+    ahead::SHARDS_AT_ONCE,
+    history::{DeadRows, remove_rows, reserved_rows},
+};
+use crate::{
+    Error, PATH_BYTES_MAX, Result,
+    error::{parse_response, parse_snapshot_response},
+    files::{
+        changes::{Changes, all_rows},
+        parts::{Backup, Writer},
+    },
+};
 
 const MB: u64 = 1 << 20;
 /// A store waits ten seconds for the next question.
@@ -160,7 +175,8 @@ impl<'a> Reader<'a> {
 
     /// Reads a page, and waits as long as the rate demands.
     pub async fn page(&self, from: &str, view: Option<&str>) -> Result<Page> {
-        let cut = self.snapshot.as_deref().map_or_else(String::new, |cut| format!("&{}", export::snapshot_parameter(cut)));
+        let cut =
+            self.snapshot.as_deref().map_or_else(String::new, |cut| format!("&{}", export::snapshot_parameter(cut)));
         let view = view.filter(|_| cut.is_empty());
         let answer = self.export(from, view, &cut).await?;
         let page: Page = if cut.is_empty() { parse_response(&answer)? } else { parse_snapshot_response(&answer)? };

@@ -95,6 +95,7 @@ fn open_base(dir: &Path, increment: &Backup, link: &Link, before_reading: &mut d
     }
     let base = dir.display();
     let increment = increment.folder.display();
-    let message = format!("{increment} does not build on {base}, but on another backup, which was in {:?}", link.folder);
+    let message =
+        format!("{increment} does not build on {base}, but on another backup, which was in {:?}", link.folder);
     Err(Error::new(ErrorKind::NotFound, message))
 }

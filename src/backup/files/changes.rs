@@ -75,7 +75,8 @@ impl<'a> Changes<'a> {
     pub fn of_page(&mut self, page: &Page) -> Result<String> {
         let mut text = String::new();
         for (line, millis) in rows_of(page) {
-            let (escaped_key, value) = line.split_once('\t').ok_or_else(|| Error::refused("a row of the export has no TAB"))?;
+            let (escaped_key, value) =
+                line.split_once('\t').ok_or_else(|| Error::refused("a row of the export has no TAB"))?;
             let key = unescaped(escaped_key)?;
             self.add_deletions(&mut text, &key)?;
             let earlier = self.rows.next_if(|next| next == key)?;
@@ -122,7 +123,9 @@ mod tests {
 
     use super::*;
     use crate::{
-        Entry, Formats, Pairs, Repository, files::parts::{Writer, lock}, storage::temporary_repository,
+        Entry, Formats, Pairs, Repository,
+        files::parts::{Writer, lock},
+        storage::temporary_repository,
     };
 
     /// Saves `pairs` in shards with these `boundaries`. Two shards in three are tried twice: as after a lost answer, or

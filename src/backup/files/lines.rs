@@ -1,9 +1,6 @@
 //! Reads a file of a backup line by line, with one piece of it in memory and no open descriptor.
 
-use std::{
-    io::BufRead as _,
-    path::Path,
-};
+use std::{io::BufRead as _, path::Path};
 
 use crate::{Error, Repository, Result};
 

@@ -20,7 +20,10 @@ use matrixkv_env::Lock;
 use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
 use serde::{Deserialize, Serialize};
 
-use super::{outline::Outline, pairs::{STAMP, stamp_line}};
+use super::{
+    outline::Outline,
+    pairs::{STAMP, stamp_line},
+};
 use crate::{BackupSize, Error, ErrorKind, NewFile, Repository, Result, copy::SHARDS_AT_ONCE, storage::Hold};
 
 /// The last line begins with this.
@@ -186,11 +189,14 @@ impl Backup {
         match backup.files.len() {
             _ if backup.is_complete() => Ok(backup),
             0 => Err(Error::new(ErrorKind::NotFound, format_args!("{shown} has no backup"))),
-            _ => Err(Error::new(ErrorKind::NotFound, format_args!(
-                "the backup in {shown} is not complete: {} is missing; {PUT_BACK}{}",
-                next.display(),
-                other_remedy(&backup)
-            ))),
+            _ => Err(Error::new(
+                ErrorKind::NotFound,
+                format_args!(
+                    "the backup in {shown} is not complete: {} is missing; {PUT_BACK}{}",
+                    next.display(),
+                    other_remedy(&backup)
+                ),
+            )),
         }
     }
 
@@ -337,13 +343,18 @@ impl Backup {
     /// Removes the files, the last one first: after a crash the others are still the beginning of a backup.
     pub(crate) fn discard(&mut self) -> Result<()> {
         // In a storage without locks another backup may have continued these files, and reported them as complete.
-        if self.repository.names(&self.folder)?.iter().filter(|name| is_file_of_backup(name)).count() > self.files.len() {
+        if self.repository.names(&self.folder)?.iter().filter(|name| is_file_of_backup(name)).count() > self.files.len()
+        {
             return Err(Error::refused(format_args!("another backup into {} has added files", self.folder.display())));
         }
         for path in self.files.iter().rev() {
             self.repository.remove(path)?;
         }
-        *self = Backup { cluster: self.cluster, since: self.since.clone(), ..Backup::empty(&self.repository, &self.folder) };
+        *self = Backup {
+            cluster: self.cluster,
+            since: self.since.clone(),
+            ..Backup::empty(&self.repository, &self.folder)
+        };
         Ok(())
     }
 
@@ -545,7 +556,10 @@ mod tests {
         }
         let found = Backup::open_alone(&repository, dir).unwrap();
         assert_eq!((found.rows, found.cluster, found.lacks_users, found.gaps().len()), (4, Some(7), true, 1));
-        let is_refused = |name: &str| Backup::open_alone(&repository, dir).is_err_and(|error| error.proves_loss() && error.to_string().contains(name));
+        let is_refused = |name: &str| {
+            Backup::open_alone(&repository, dir)
+                .is_err_and(|error| error.proves_loss() && error.to_string().contains(name))
+        };
         let sound = fs::read(&found.files[1]).unwrap();
         for byte in 0..sound.len() - 1 {
             let mut damaged = sound.clone();
@@ -553,7 +567,8 @@ mod tests {
             fs::write(&found.files[1], damaged).unwrap();
             assert!(is_refused("000002.rows"), "a change of byte {byte}");
         }
-        let mut first = Backup { files: found.files[..1].to_vec(), end: "g\\n".into(), ..Backup::empty(&repository, dir) };
+        let mut first =
+            Backup { files: found.files[..1].to_vec(), end: "g\\n".into(), ..Backup::empty(&repository, dir) };
         Writer::new(&first, 8, None, "").unwrap().finish(&mut first, None).unwrap();
         assert!(is_refused("000002.rows"), "it is of another cluster");
         fs::remove_file(&found.files[0]).unwrap();

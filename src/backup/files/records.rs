@@ -65,7 +65,11 @@ pub(super) struct Records<'a> {
 
 impl<'a> Records<'a> {
     pub fn new(repository: &'a Repository, path: &'a Path, piece_bytes: usize) -> Self {
-        Records { lines: Lines::new(repository, path, piece_bytes), reader: PairReader::escaped(), last_key: Vec::new() }
+        Records {
+            lines: Lines::new(repository, path, piece_bytes),
+            reader: PairReader::escaped(),
+            last_key: Vec::new(),
+        }
     }
 
     /// The next record with its key; `None` at the end of the file. Keys that descend are an error.

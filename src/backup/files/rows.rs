@@ -184,7 +184,7 @@ impl Backup {
         self.for_each_row(|_, _| count += 1)?;
         if count != self.rows {
             let dir = self.folder.display();
-return Err(Error::corrupt(format_args!("{dir} should have {} keys, and gives {count}", self.rows)));
+            return Err(Error::corrupt(format_args!("{dir} should have {} keys, and gives {count}", self.rows)));
         }
         Ok(())
     }

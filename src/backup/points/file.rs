@@ -20,7 +20,14 @@ use matrixkv_client::{
 };
 
 use super::{UNFINISHED, catalog::Point};
-use crate::{Error, NewFile, Repository, Result, files::{lines::Lines, pairs::{CLEARED, DELETED, Entry, PairReader, STAMP, cleared_range, stamp_line}, parts::{LAST_LINE, METADATA}}};
+use crate::{
+    Error, NewFile, Repository, Result,
+    files::{
+        lines::Lines,
+        pairs::{CLEARED, DELETED, Entry, PairReader, STAMP, cleared_range, stamp_line},
+        parts::{LAST_LINE, METADATA},
+    },
+};
 
 const FIRST_LINE: &str = "# matrixkv point ";
 const POSITION: &str = "# position ";
@@ -106,8 +113,7 @@ pub(super) fn read_point(
     if let Some(piece) = first_piece {
         lines.begin_with(piece);
     }
-    let mut next_line =
-        || String::from_utf8(lines.next()?).map_err(|_| corrupt_point(&path));
+    let mut next_line = || String::from_utf8(lines.next()?).map_err(|_| corrupt_point(&path));
     let mut sum = crc32fast::Hasher::new();
     let mut reader = PairReader::escaped();
     let mut line = next_line()?;
@@ -121,7 +127,8 @@ pub(super) fn read_point(
             let is_sound = stored.trim() == format!("{:08x}", sum.finalize()) && next_line()?.trim().is_empty();
             return if is_sound { Ok(()) } else { Err(corrupt_point(&path)) };
         }
-        let item = line.strip_suffix('\n').and_then(|line| parse(line, &mut reader)).ok_or_else(|| corrupt_point(&path))?;
+        let item =
+            line.strip_suffix('\n').and_then(|line| parse(line, &mut reader)).ok_or_else(|| corrupt_point(&path))?;
         if let Some(item) = item {
             take(item)?;
         }

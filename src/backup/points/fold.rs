@@ -23,7 +23,14 @@ use super::{
     catalog::{Chain, Point},
     file::{Item, PIECE_BYTES, read_point},
 };
-use crate::{Error, Repository, Result, files::{changes::add_row, pairs::{AGED, DELETED, Entry, cleared_line}, parts::Backup}};
+use crate::{
+    Error, Repository, Result,
+    files::{
+        changes::add_row,
+        pairs::{AGED, DELETED, Entry, cleared_line},
+        parts::Backup,
+    },
+};
 
 /// Bytes of rows that are folded in memory. Each key of a restore is looked for in all runs.
 const RUN_BYTES: Threshold<usize> = threshold!("point-run-bytes", 256 << 20);
@@ -61,7 +68,9 @@ impl Fold {
         let root = &chain.points[0];
         if full.cut() != Some(root.cut) || full.cluster != Some(chain.cluster) || full.since.is_some() {
             let dir = full.folder.display();
-return Err(Error::corrupt(format_args!("{dir} has another backup than the one on which its points build")));
+            return Err(Error::corrupt(format_args!(
+                "{dir} has another backup than the one on which its points build"
+            )));
         }
         Ok(Fold {
             levels: vec![full],
@@ -122,7 +131,8 @@ return Err(Error::corrupt(format_args!("{dir} has another backup than the one on
         let mut backup = self.levels.pop().expect("a run was written just now");
         backup.earlier = self.levels;
         backup.stamp = self.stamp;
-        backup.metadata = Some(self.metadata.ok_or_else(|| Error::corrupt("no point of the chain has the users and settings"))?);
+        backup.metadata =
+            Some(self.metadata.ok_or_else(|| Error::corrupt("no point of the chain has the users and settings"))?);
         backup.count_rows()?;
         Ok(backup)
     }
@@ -138,8 +148,7 @@ return Err(Error::corrupt(format_args!("{dir} has another backup than the one on
 
     fn write_run(&mut self) -> Result<()> {
         let path = PathBuf::from(format!("{:06}.run", self.levels.len()));
-        self.write_rows(&path)
-            .map_err(|error| error.context("a temporary file for the points cannot be written"))?;
+        self.write_rows(&path).map_err(|error| error.context("a temporary file for the points cannot be written"))?;
         let run = self.levels[0].run_on(&self.scratch, path);
         self.levels.push(run);
         self.bytes = 0;

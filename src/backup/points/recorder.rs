@@ -17,7 +17,9 @@ use matrixkv_client::api::{
 use matrixkv_env::SignalSender;
 
 use super::{POINTS, catalog::Point, fetch::Fetcher, file::PointWriter, is_made_by_recorder, position::Position};
-use crate::{Context, Error, ErrorKind, Event, Result, copy::keep_alive::keep_alive, error::parse_response, files::parts::LOCK};
+use crate::{
+    Context, Error, ErrorKind, Event, Result, copy::keep_alive::keep_alive, error::parse_response, files::parts::LOCK,
+};
 
 /// A consistent snapshot with its position. The stores keep the snapshot until this value is dropped.
 pub(crate) struct Snapshot {
@@ -197,8 +199,9 @@ impl Recorder {
         };
         // A full backup reads its users and settings at its end, which may be hours after this snapshot.
         let changed_metadata = (is_root || self.metadata.as_ref() != Some(&metadata)).then_some(metadata.as_str());
-        let begin_file =
-            |point: &Point, elapsed| PointWriter::new(repository, point, &position.revisions, elapsed, changed_metadata);
+        let begin_file = |point: &Point, elapsed| {
+            PointWriter::new(repository, point, &position.revisions, elapsed, changed_metadata)
+        };
         let mut linked = None;
         if let Some(last) = self.last.as_ref().filter(|last| last.cluster == position.cluster()) {
             point.since = Some(last.snapshot);
@@ -221,7 +224,8 @@ impl Recorder {
         let bytes = writer.finish(&point)?;
         // Only a durable point advances the position.
         self.next_number = point.number + 1;
-        self.last = Some(LastPoint { snapshot: point.cut, cluster: position.cluster(), position: Some(position.clone()) });
+        self.last =
+            Some(LastPoint { snapshot: point.cut, cluster: position.cluster(), position: Some(position.clone()) });
         self.last_reading = Some(snapshot.taken);
         self.metadata = Some(metadata);
         Ok(Recorded { point, bytes })

@@ -18,7 +18,11 @@ use matrixkv_client::{
 };
 use matrixkv_env::Platform;
 
-use super::{groups::{self, Group}, layout::Layout, target_clock::TargetClock};
+use super::{
+    groups::{self, Group},
+    layout::Layout,
+    target_clock::TargetClock,
+};
 use crate::{Entry, PATH_BYTES_MAX, Pairs};
 
 /// How hard a load tries.

@@ -129,9 +129,9 @@ impl Administrator {
         };
         self.add_user(&user).await.map_err(|failure| match failure {
             // Without the token, a late command would lock all clients out.
-            Failure::Unknown(why) => {
-                Error::unavailable(format_args!("adding the user {RESTORER}: {why}. If the cluster then demands a token, it is {token}"))
-            }
+            Failure::Unknown(why) => Error::unavailable(format_args!(
+                "adding the user {RESTORER}: {why}. If the cluster then demands a token, it is {token}"
+            )),
             refusal => refusal.into(),
         })?
     }
@@ -170,7 +170,8 @@ impl Administrator {
         let mut added = 0;
         for user in missing {
             let outcome = self.add_user(&user).await;
-            let outcome = outcome.map_err(|failure| Error::from(failure).context(format_args!("adding the user {}", user.name)))?;
+            let outcome = outcome
+                .map_err(|failure| Error::from(failure).context(format_args!("adding the user {}", user.name)))?;
             added += usize::from(outcome.is_ok());
             self.refused.extend(outcome.err().map(|why| format!("the user {} is not restored: {why}", user.name)));
         }
@@ -194,7 +195,9 @@ impl Administrator {
                 let old = present.get(key).map_or("", String::as_str);
                 let change = settings::Change { key: key.clone(), value: value.clone() };
                 let outcome = self.command("/config", change, |answer| lists_setting(answer, key, value)).await;
-                match outcome.map_err(|failure| Error::from(failure).context(format_args!("changing the setting {key}")))? {
+                match outcome
+                    .map_err(|failure| Error::from(failure).context(format_args!("changing the setting {key}")))?
+                {
                     Ok(()) => self.notes.push(format!("the setting {key} is {value} now, and was {old}")),
                     Err(why) if is_last_round => self.refused.push(format!("the setting {key} is not restored: {why}")),
                     Err(_) => left.push((key, value)),

@@ -32,7 +32,13 @@ use matrixkv_client::{
 use matrixkv_env::Platform;
 use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
 
-use self::{keyspaces::{Keyspace, Keyspaces}, layout::Layout, load::{Present, Sums, Tries, write_pairs}, metadata::{Administrator, RESTORER}, whole_keyspaces::Restoring};
+use self::{
+    keyspaces::{Keyspace, Keyspaces},
+    layout::Layout,
+    load::{Present, Sums, Tries, write_pairs},
+    metadata::{Administrator, RESTORER},
+    whole_keyspaces::Restoring,
+};
 use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
 
 /// Places of a backup from which keys are written at once, so that several shards work.
@@ -74,11 +80,7 @@ impl Target {
         let is_new = backup.cluster != Some(cluster_id);
         let has_users =
             backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
-        let present = if is_new && has_users {
-            tool.get::<Users>("/users").await?.users
-        } else {
-            Vec::new()
-        };
+        let present = if is_new && has_users { tool.get::<Users>("/users").await?.users } else { Vec::new() };
         let must_protect = is_new && has_users && present.iter().all(|user| user.name == RESTORER);
         Ok(Target { is_new, present, must_protect })
     }
@@ -170,8 +172,11 @@ pub async fn restore(
     if must_protect {
         let removed = admin.remove_restorer().await;
         admin.refused.extend(removed.err().map(|why| format!("the restore's own user is not removed: {why}")));
-        sums =
-            sums.map_err(|error| error.with_message(format_args!("{error}. Another try may need the token of one of the backup's administrators")));
+        sums = sums.map_err(|error| {
+            error.with_message(format_args!(
+                "{error}. Another try may need the token of one of the backup's administrators"
+            ))
+        });
     }
     Ok(Restored { sums: sums?, notes: admin.notes, refused: admin.refused })
 }

@@ -12,7 +12,11 @@ use matrixkv_etcd::{
     rows::{self, Head, LogRow, RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START, RowKeyBuilder},
 };
 
-use super::{keyspaces::InUse, load::Tries, whole_keyspaces::{Contents, Outcome, Restoring}};
+use super::{
+    keyspaces::InUse,
+    load::Tries,
+    whole_keyspaces::{Contents, Outcome, Restoring},
+};
 use crate::Pairs;
 
 /// The keyspaces of a file.

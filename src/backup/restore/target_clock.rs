@@ -32,7 +32,8 @@ impl TargetClock {
         if pairs.values().all(|entry| entry.stamp.is_none()) {
             return Ok(TargetClock::NotNeeded);
         }
-        let failed = |error: Error| error.context("the cluster does not tell its time, which is needed to shorten the TTLs");
+        let failed =
+            |error: Error| error.context("the cluster does not tell its time, which is needed to shorten the TTLs");
         let answer =
             tool.send_read_with_retries(Request::get("/time")).await.map_err(|failure| failed(failure.into()))?;
         // An older node demands the role `viewer` for a route that it does not know.

@@ -13,7 +13,11 @@ use matrixkv_client::{
 };
 use matrixkv_env::Platform;
 
-use super::{layout::Layout, load::{Present, Sums, Tries, write_pairs}, target_clock::TargetClock};
+use super::{
+    layout::Layout,
+    load::{Present, Sums, Tries, write_pairs},
+    target_clock::TargetClock,
+};
 use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
 
 /// The keys of a backup that are restored, and their new names.
@@ -170,8 +174,7 @@ async fn require_protection(tool: &ToolClient, backup: &Backup) -> Result<()> {
     }
     let users = tool.send_read_with_retries(Request::get("/users")).await?;
     // Only a cluster with users refuses one of them, who may still write these keys.
-    if users.status == 403 || !parse_json_response::<Users>(&users)?.users.is_empty()
-    {
+    if users.status == 403 || !parse_json_response::<Users>(&users)?.users.is_empty() {
         return Ok(());
     }
     if backup.cluster != Some(tool.get::<Prophet>("/prophet").await?.cluster_id) {

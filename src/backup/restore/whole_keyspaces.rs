@@ -6,7 +6,11 @@ use matrixkv_client::{Failure, tool::ToolClient};
 use matrixkv_env::Platform;
 use matrixkv_etcd::rows::{self, Head, RESERVED_RANGE_START};
 
-use super::{keyspaces::{Closed, InUse, Keyspace, Keyspaces}, load::Tries, undo::Selection};
+use super::{
+    keyspaces::{Closed, InUse, Keyspace, Keyspaces},
+    load::Tries,
+    undo::Selection,
+};
 use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
 
 /// A sentence for the administrator; an error if a keyspace is not restored.
@@ -82,7 +86,9 @@ async fn give_default(keyspaces: &Keyspaces<'_>, owner: &str, is_copied: bool) -
     let title = Keyspace::title_of("");
     Some(match given {
         Ok(()) => Ok(format!("the etcd keyspace {title} belongs to {owner}")),
-        Err(failure) => Err(Error::from(failure).context(format_args!("the etcd keyspace {title} is not given to {owner}"))),
+        Err(failure) => {
+            Err(Error::from(failure).context(format_args!("the etcd keyspace {title} is not given to {owner}")))
+        }
     })
 }
 
@@ -112,9 +118,7 @@ impl<'a> Restoring<'a> {
                 Some(head) if head.is_closed => {
                     Err(Error::refused("a restore, import or deletion was under way when it was copied"))
                 }
-                Some(head) => {
-                    keyspaces.take(&name, in_use).await.map(|closed| (head, closed)).map_err(Error::from)
-                }
+                Some(head) => keyspaces.take(&name, in_use).await.map(|closed| (head, closed)).map_err(Error::from),
                 None => Err(Error::refused("its head row is malformed")),
             };
             match closed {

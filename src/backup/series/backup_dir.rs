@@ -115,7 +115,11 @@ pub(super) struct BackupDir {
 }
 
 /// Reads a sidecar file, or returns `None` if `entries` do not list it.
-fn read_if_listed<T: DeserializeOwned>(repository: &Repository, path: &Path, entries: &[DirEntry]) -> Result<Option<T>> {
+fn read_if_listed<T: DeserializeOwned>(
+    repository: &Repository,
+    path: &Path,
+    entries: &[DirEntry],
+) -> Result<Option<T>> {
     let is_listed = entries.iter().any(|entry| path.ends_with(&entry.name));
     is_listed.then(|| read_sidecar(repository, path, SIDECAR_BYTES_MAX)).transpose()
 }
@@ -238,7 +242,9 @@ impl BackupDir {
     /// and size.
     fn is_intact(&self) -> bool {
         let is_unchanged = |verified: &Verified| {
-            verified.files == self.files && (verified.bytes == self.bytes || self.is_reencrypted) && !verified.is_damaged
+            verified.files == self.files
+                && (verified.bytes == self.bytes || self.is_reencrypted)
+                && !verified.is_damaged
         };
         self.sequence.is_some() && self.header.is_some() && self.verified.as_ref().is_some_and(is_unchanged)
     }

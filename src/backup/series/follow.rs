@@ -145,7 +145,9 @@ impl FailureStreak {
         if lasted >= FAILURE_TIMEOUT {
             probe!(Backups, "a continuous backup gives up");
             let seconds = lasted.as_secs();
-            return Err(error.clone().context(format_args!("the backup ends after {seconds} s without a usable point")));
+            return Err(error
+                .clone()
+                .context(format_args!("the backup ends after {seconds} s without a usable point")));
         }
         Ok(())
     }

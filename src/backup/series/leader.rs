@@ -205,8 +205,9 @@ impl Leader {
         let snapshot = self.recorder.take_snapshot().await?;
         let cluster = snapshot.position().cluster();
         if let Some(earlier) = self.dir.take_if(|dir| dir.cluster != cluster) {
-            self.context
-                .warn("the nodes now belong to another cluster. The backups of the earlier one stay, and are never pruned");
+            self.context.warn(
+                "the nodes now belong to another cluster. The backups of the earlier one stay, and are never pruned",
+            );
             self.forget_chain();
             earlier.close().await;
         }
@@ -231,8 +232,9 @@ impl Leader {
         self.point_bytes += bytes;
         if point.since.is_none() {
             if self.is_restorable() {
-                self.context
-                    .warn("too many changes are unknown, so later moments can be restored only after the next full backup");
+                self.context.warn(
+                    "too many changes are unknown, so later moments can be restored only after the next full backup",
+                );
             }
             self.forget_chain();
         }
@@ -301,7 +303,8 @@ impl Leader {
         {
             if self.base.replace(size).is_none() {
                 let seconds = POINT_INTERVAL.as_secs();
-                self.context.output(format_args!("the points can be restored, and a new one follows every {seconds} s"));
+                self.context
+                    .output(format_args!("the points can be restored, and a new one follows every {seconds} s"));
             }
             self.chain.drain(..root);
             self.audit = None;
@@ -330,7 +333,8 @@ impl Leader {
         }
         let pause = self.full_backoff.next_delay();
         self.next_full_at = now + pause;
-        self.context.warn(format_args!("the full backup has failed, and is tried again in {} s: {error}", pause.as_secs()));
+        self.context
+            .warn(format_args!("the full backup has failed, and is tried again in {} s: {error}", pause.as_secs()));
         Ok(())
     }
 

@@ -118,7 +118,8 @@ pub async fn open_point(
         let piece = downloads.next().await.expect("each point has a download");
         piece.and_then(|piece| fold.add(&context.repository, point, piece)).map_err(|error| match done {
             0 => error,
-            _ => error.with_message(format_args!("{error}; the points up to {} can be read", chain.points[done - 1].date())),
+            _ => error
+                .with_message(format_args!("{error}; the points up to {} can be read", chain.points[done - 1].date())),
         })?;
         context.report(Event::PointsRead { done: done + 1, total: chain.points.len() });
     }

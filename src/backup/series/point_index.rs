@@ -61,7 +61,8 @@ impl PointIndex {
         let mut errors = Vec::from_iter(dirs.iter().filter_map(|dir| dir.error.clone()));
         // A copy of a directory under another name has the same points again.
         let is_copy = |name: &str| {
-            dirs.iter().any(|other| other.sequence.is_some() && other.sequence == parse_sequence(name) && other.name != name)
+            dirs.iter()
+                .any(|other| other.sequence.is_some() && other.sequence == parse_sequence(name) && other.name != name)
         };
         let unknown = dirs.iter().filter(|dir| dir.sequence.is_none() && (dir.error.is_some() || dir.has_points));
         let mut unlisted = Vec::from_iter(unknown.map(|dir| dir.name.clone()).filter(|name| !is_copy(name)));
@@ -123,15 +124,18 @@ impl PointIndex {
     fn require_newest(&self, chain: &Chain, target: Option<RestoreTarget>) -> Result<()> {
         let last = chain.last();
         let skipped = target.filter(|target| !target.may_have_keys && target.cluster != chain.cluster);
-        let of_target = self.dirs.iter().filter(|dir| skipped.is_some_and(|target| dir.cluster() == Some(target.cluster)));
+        let of_target =
+            self.dirs.iter().filter(|dir| skipped.is_some_and(|target| dir.cluster() == Some(target.cluster)));
         let of_target = BTreeSet::from_iter(of_target.map(|dir| self.root.join(&dir.name)));
         let sequence = last.folder.file_name().and_then(|name| parse_sequence(name.to_str()?));
         let is_later = |name: &&String| parse_sequence(name) >= sequence && !of_target.contains(&self.root.join(name));
-        let is_newer_backup =
-            |dir: &&BackupDir| dir.verified.is_some() && !dir.has_points && dir.time > last.time && is_later(&&dir.name);
+        let is_newer_backup = |dir: &&BackupDir| {
+            dir.verified.is_some() && !dir.has_points && dir.time > last.time && is_later(&&dir.name)
+        };
         let reason = if let Some(name) = self.unlisted.iter().find(is_later) {
             format!("the latest point is not known, since the points in {name} cannot be read")
-        } else if let Some(newest) = self.catalog.after(last).filter(|point| !of_target.contains(&point.folder)).last() {
+        } else if let Some(newest) = self.catalog.after(last).filter(|point| !of_target.contains(&point.folder)).last()
+        {
             format!(
                 "the latest point, of {}, lacks a complete full backup or a point before it, or these cannot be read",
                 newest.date()

@@ -56,7 +56,7 @@ pub(super) fn surplus(dirs: &[BackupDir], cluster: u64, keep: usize) -> Result<V
     {
         if kept.is_increment && kept.header.is_none() && kept.error.is_none() {
             let message = format!("the increment {} is damaged, and may need any backup; move it away", kept.name);
-return Err(Error::corrupt(message));
+            return Err(Error::corrupt(message));
         }
         unchecked.extend(surplus.extract_if(.., |base| kept.needs(base)));
     }
@@ -133,7 +133,11 @@ pub(super) fn remove_dir(repository: &Repository, path: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ErrorKind, files::{header::Header, parts::Link}, series::backup_dir::Verified};
+    use crate::{
+        ErrorKind,
+        files::{header::Header, parts::Link},
+        series::backup_dir::Verified,
+    };
 
     const CLUSTER: u64 = 7;
 

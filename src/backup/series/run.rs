@@ -206,7 +206,8 @@ impl Run {
         // The points build on those of the directory before, and later points build on them.
         if dir.has_points {
             prune::remove_rows(repository, &path)?;
-            self.context.note(format_args!("the full backup in {path_shown} is removed, since its run has ended early"));
+            self.context
+                .note(format_args!("the full backup in {path_shown} is removed, since its run has ended early"));
         } else {
             prune::remove_dir(repository, &path)?;
             self.context.note(format_args!("{path_shown} is removed, since its run has ended early"));
@@ -245,8 +246,9 @@ impl Run {
             // This run does not know for how many days the points are wanted.
             if dir.has_points && matches!(retention, Retention::Backups(_)) {
                 let name = &dir.name;
-                self.context
-                    .warn(format_args!("{name} has the points of a continuous backup, which only `backup --follow` prunes"));
+                self.context.warn(format_args!(
+                    "{name} has the points of a continuous backup, which only `backup --follow` prunes"
+                ));
                 continue;
             }
             // A reader may have come while the later backups were removed. It may need any of the earlier ones too.

@@ -17,7 +17,13 @@ use crate::{
 
 /// Copies the cluster into `dir`, or continues the backup there. Unless `since` is empty, the backup is an increment on
 /// the chain in those directories, the oldest first.
-pub async fn back_up_to_dir(context: &Context, dir: &Path, since: &[PathBuf], pace: Pace, moments: Moments) -> Result<()> {
+pub async fn back_up_to_dir(
+    context: &Context,
+    dir: &Path,
+    since: &[PathBuf],
+    pace: Pace,
+    moments: Moments,
+) -> Result<()> {
     ensure_not_series(&context.repository, dir)?;
     let base = (!since.is_empty()).then(|| open_backup(context, since)).transpose()?;
     copy_with_header(context, dir, base.as_ref(), pace, moments).await?;

@@ -132,7 +132,12 @@ impl Client {
         }
     }
 
-    fn send(&self, action: Action<'_>, credentials: &Credentials, request: &Request) -> Result<Response<Bytes>, Failure> {
+    fn send(
+        &self,
+        action: Action<'_>,
+        credentials: &Credentials,
+        request: &Request,
+    ) -> Result<Response<Bytes>, Failure> {
         let Signed { method, target } = action(&self.bucket, Some(credentials));
         let mut headers = Vec::from_iter(request.header.clone());
         // A bucket with Object Lock refuses a write without a checksum. All servers know this kind, unlike the newer ones.

@@ -40,11 +40,16 @@ pub(super) fn xml_field<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 
 impl Failure {
     /// Returns the response if its status reports success.
-    pub fn check(service: Service, response: Result<Response<Bytes>, RequestError>) -> Result<Response<Bytes>, Failure> {
+    pub fn check(
+        service: Service,
+        response: Result<Response<Bytes>, RequestError>,
+    ) -> Result<Response<Bytes>, Failure> {
         match response {
             Ok(response) if response.status().is_success() => Ok(response),
             Ok(response) => Err(Failure::refusal(service, &response)),
-            Err(RequestError::NotSent(reason) | RequestError::Lost(reason)) => Err(Failure::Unanswered(service, reason)),
+            Err(RequestError::NotSent(reason) | RequestError::Lost(reason)) => {
+                Err(Failure::Unanswered(service, reason))
+            }
         }
     }
 
@@ -86,7 +91,11 @@ impl Failure {
                 (401, _)
                 | (
                     _,
-                    "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired" | "InvalidTokenId" | "InvalidAccessKeyId"
+                    "ExpiredToken"
+                    | "InvalidToken"
+                    | "TokenRefreshRequired"
+                    | "InvalidTokenId"
+                    | "InvalidAccessKeyId"
                     | "SignatureDoesNotMatch",
                 ) => ErrorKind::CredentialsRefused,
                 // Ceph and MinIO have quotas for buckets.

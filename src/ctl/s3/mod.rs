@@ -112,7 +112,12 @@ impl Storage for S3 {
         let files = page.contents.iter().map(|object| {
             let seconds = object.last_modified.and_then(|time| u64::try_from(time.as_second()).ok());
             let modified = Duration::from_secs(seconds.unwrap_or_default());
-            DirEntry { name: name_of(&object.key), bytes: object.size.unwrap_or_default(), modified, ..DirEntry::default() }
+            DirEntry {
+                name: name_of(&object.key),
+                bytes: object.size.unwrap_or_default(),
+                modified,
+                ..DirEntry::default()
+            }
         });
         let dirs = page.common_prefixes.iter();
         let dirs = dirs.map(|inner| DirEntry { name: name_of(&inner.prefix), is_dir: true, ..DirEntry::default() });
@@ -140,7 +145,8 @@ impl Storage for S3 {
 
     fn touch(&self, path: &Path) -> Result<()> {
         let object = self.object(path)?;
-        let written = object.client.call(&|bucket, signer| sign(bucket.put_object(signer, &object.key)), &Request::empty());
+        let written =
+            object.client.call(&|bucket, signer| sign(bucket.put_object(signer, &object.key)), &Request::empty());
         written.map(drop).map_err(|failure| object.failed("write", &failure))
     }
 }

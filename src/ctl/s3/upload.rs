@@ -44,10 +44,12 @@ impl Upload {
             return Err(invalid("the shard is too large for an object"));
         }
         if self.id.is_none() {
-            let response = client.call(&|bucket, signer| sign(bucket.create_multipart_upload(signer, key)), &Request::empty());
+            let response =
+                client.call(&|bucket, signer| sign(bucket.create_multipart_upload(signer, key)), &Request::empty());
             let response = response.map_err(|failure| object.failed("write", &failure))?;
             let xml = in_amazons_namespace(response.body(), "InitiateMultipartUploadResult");
-            let created = CreateMultipartUpload::parse_response(&xml).map_err(|_| invalid("the answer names no upload"))?;
+            let created =
+                CreateMultipartUpload::parse_response(&xml).map_err(|_| invalid("the answer names no upload"))?;
             self.id = Some(created.upload_id().into());
         }
         let id = self.id.as_deref().expect("set just now");

@@ -23,7 +23,7 @@ thread_local! {
 
 /// Suspends the current coroutine, so that [`Pausing::resume`] returns. Does nothing outside a coroutine.
 #[allow(unsafe_code, reason = "corosensei has no safe way to pause from a function that does not get its yielder")]
-pub(super) fn pause() {
+pub(crate) fn pause() {
     if let Some(yielder) = RUNNING.take() {
         // SAFETY: a yielder lives as long as the function of its coroutine, and `RUNNING` is cleared whenever that
         // function pauses, returns or unwinds.
@@ -42,7 +42,7 @@ impl Drop for Running {
 }
 
 /// Work that may pause, or `None` once it has finished. It cannot leave the thread that created it.
-pub(super) struct Pausing<T>(Option<Coroutine<(), (), T>>);
+pub(crate) struct Pausing<T>(Option<Coroutine<(), (), T>>);
 
 impl<T: 'static> Pausing<T> {
     /// Wraps `work`, which does not start until [`Self::resume`] is called. It is boxed, because corosensei limits the

@@ -20,7 +20,7 @@
 
 mod cache;
 mod content;
-mod coroutine;
+pub(crate) mod coroutine;
 mod file;
 mod machine;
 mod names;

@@ -8,7 +8,7 @@ use crate::{
     knobs::{Clients, KeyShape, Knobs, millis, pick, seeded_rng, thresholds},
     workload::{
         Administration, Backups, Commands, Etcd, Keys, Locks, Merges, Rights, Tools, Transactions, Ttls, Watches,
-        ttls::Outage,
+        backups::LastingProblem, ttls::Outage,
     },
 };
 
@@ -345,7 +345,9 @@ fn backups(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.shard_capacity = knobs.shard_capacity.max(SHARD_BYTES_MIN);
     let follows = rng.chance(0.5);
     let increments = if follows { 0 } else { pick(rng, &[0, 1, 2, 2]) };
-    knobs.set(Backups { backs_up: true, increments, follows, fails_backup_calls: rng.chance(0.5) });
+    let lasting_backup_problem = (follows && rng.chance(0.3)).then(|| LastingProblem::draw(rng));
+    let fails_backup_calls = rng.chance(0.5);
+    knobs.set(Backups { backs_up: true, increments, follows, lasting_backup_problem, fails_backup_calls });
 }
 
 fn etcd(knobs: &mut Knobs, rng: &mut Rng) {

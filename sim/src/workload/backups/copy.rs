@@ -8,23 +8,24 @@ use std::{collections::BTreeSet, ops::RangeInclusive, path::Path, pin::pin, time
 use futures_util::future::{Either, select};
 use matrixkv::{
     client::{Client as Program, Failure},
-    env::{Disk, Platform, SignalSender, within},
+    env::{Platform, SignalSender, within},
     probe::Subsystem,
     types::{KeyRange, Rng},
 };
-use matrixkv_backup::{Backup, Moments, Pace, Place, Progress, back_up_since, is_file_of_backup, points::Chain};
+use matrixkv_backup::{Backup, Context, Event, Moments, Pace, back_up, is_file_of_backup};
 use serde_json::{Value, json};
 
 use super::{
     Backups,
     content::{Content, Row, Rows, aged_up_to, compare},
+    series::SavedPoint,
+    storage::SimStorage,
     ttls::{self, Clocks},
 };
 use crate::{
     check::{Invariant, ledger::Key, reads::Read},
     client::{BACK_OFF, reserved::without_reserved},
     cluster::Cluster,
-    env::SimDisk,
     fault::InnerCalls,
     knobs::{READERS, pick, seeded_rng},
     show,
@@ -50,8 +51,8 @@ const OUTLASTS_SNAPSHOT: Duration = Duration::from_secs(12);
 
 /// A complete backup.
 pub struct BackedUp {
-    /// The disk with [`BACKUP_DIRS`].
-    pub disk: SimDisk,
+    /// The storage with [`BACKUP_DIRS`].
+    pub storage: SimStorage,
     /// The content of the backup's chain of files, as parsed by the simulator.
     pub content: Content,
     pub source: Source,
@@ -61,7 +62,7 @@ pub struct BackedUp {
 pub enum Source {
     /// The last backup in [`BACKUP_DIRS`] after this many increments.
     Increments(usize),
-    Point(Chain),
+    Point(SavedPoint),
 }
 
 /// Returns rows that are hard to back up. The key after the zero-filled value starts a page, and is too long for a URL.
@@ -84,7 +85,8 @@ pub async fn back_up_under_faults(
     increments: usize,
     clocks: Clocks,
 ) -> Option<BackedUp> {
-    let (env, disk) = world.watcher_env_and_disk(None);
+    let env = world.watcher_env();
+    let storage = SimStorage::default();
     let mut rng = seeded_rng(world.knobs().seed, "backup");
     let mut at = rng.duration(heal_at / 4, heal_at * 3 / (3 + increments as u32));
     let has_transactions = world.knobs().has_transactions();
@@ -105,14 +107,14 @@ pub async fn back_up_under_faults(
             world.sleep(rng.duration(Duration::ZERO, heal_at / 6)).await;
             keys.change(&world, &env, &mut rng, number).await;
             at = world.now();
-            match Backup::open(&env.shared_disk(), Path::new(BACKUP_DIRS[number - 1])) {
+            match Backup::open(&storage.repository(), Path::new(BACKUP_DIRS[number - 1])) {
                 Ok(backup) => base = Some(backup),
                 Err(why) => return wrong(&world, format!("cannot be opened: {why}")),
             }
         }
         let has_user = world.record().counters().get("users added") > 0;
-        let backup = copy(&world, &env, &mut rng, (folder, base.as_ref()), moments).await?;
-        content = content.with_files(&text(env.disk(), Path::new(folder)));
+        let backup = copy(&world, &env, &storage, &mut rng, (folder, base.as_ref()), moments).await?;
+        content = content.with_files(&text(&storage, Path::new(folder)));
         let what = format!("the backup in {folder}");
         if backup.is_of_one_moment() {
             check_snapshot(&world, &content, &what, at..=world.now());
@@ -128,7 +130,7 @@ pub async fn back_up_under_faults(
             return wrong(&world, why);
         }
     }
-    Some(BackedUp { disk, content, source: Source::Increments(increments) })
+    Some(BackedUp { storage, content, source: Source::Increments(increments) })
 }
 
 /// Writes a backup to `folder`, incremental if there is a `base`. The first attempt is interrupted, at a random time or
@@ -136,6 +138,7 @@ pub async fn back_up_under_faults(
 async fn copy(
     world: &World,
     env: &Platform,
+    storage: &SimStorage,
     rng: &mut Rng,
     (folder, base): (&str, Option<&Backup>),
     moments: Moments,
@@ -146,16 +149,16 @@ async fn copy(
         let began = world.now();
         let nodes = nodes_in_turn(world, rng);
         let file = SignalSender::new();
-        let on_progress = |progress: Progress<'_>| {
-            if let Progress::File(_) = progress {
+        let has_file = file.signal();
+        let context = Context::new(env, &nodes, storage.repository(), move |event| {
+            if let Event::FileCopied(_) = event {
                 file.raise();
             }
-        };
-        let place = Place::new(&env.shared_disk(), Path::new(folder));
-        let copying = back_up_since(env, &nodes, place, base, BACKUP_PACE, moments, on_progress);
+        });
+        let copying = back_up(&context, Path::new(folder), base, BACKUP_PACE, moments);
         let copying = with_failing_calls(world, copying);
         let copied = match timeout.take() {
-            Some(_) if is_after_file => match select(pin!(copying), pin!(file.signal().raised())).await {
+            Some(_) if is_after_file => match select(pin!(copying), pin!(has_file.raised())).await {
                 Either::Left((copied, _)) => Some(copied),
                 Either::Right(_) => None,
             },
@@ -163,11 +166,11 @@ async fn copy(
             None => Some(copying.await),
         };
         match copied {
-            Some(Ok(copied)) => return Some(copied.backup),
+            Some(Ok(copied)) => return Some(copied),
             Some(Err(why)) if must_succeed(world, began) => return wrong(world, format!("fails: {why}")),
             Some(Err(_)) => world.sleep(BACK_OFF.1).await,
             // The interruption may come after the last file, while the snapshot is being released.
-            None => match Backup::open(&env.shared_disk(), Path::new(folder)) {
+            None => match Backup::open(&storage.repository(), Path::new(folder)) {
                 Ok(complete) => return Some(complete),
                 Err(_) if is_after_file && rng.chance(0.5) => world.sleep(OUTLASTS_SNAPSHOT).await,
                 Err(_) => {}
@@ -301,13 +304,9 @@ impl OwnKeys {
 }
 
 /// Returns the concatenated files of a backup.
-pub fn text(disk: &dyn Disk, folder: &Path) -> String {
-    let names = disk.list(folder).expect("the backup is there");
-    let files = names
-        .iter()
-        .filter(|name| is_file_of_backup(name))
-        .flat_map(|name| disk.read(&folder.join(name)).expect("this disk has no faults"));
-    String::from_utf8_lossy(&files.collect::<Vec<_>>()).into_owned()
+fn text(storage: &SimStorage, folder: &Path) -> String {
+    let is_own = |path: &Path| path.strip_prefix(folder).is_ok_and(|name| is_file_of_backup(&name.to_string_lossy()));
+    storage.volume().files().filter(|(path, _)| is_own(path)).map(|(_, bytes)| String::from_utf8_lossy(bytes)).collect()
 }
 
 /// Compares a backup that started at `began` with what the simulator knows.

@@ -3,18 +3,24 @@
 
 mod content;
 mod copy;
-mod points;
 mod restore;
+mod series;
+mod storage;
 mod ttls;
 mod undo;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::{series::LastingProblem, storage::SimStorage};
 use super::{
     Workload,
     phases::{Phase, Phases},
 };
-use crate::{knobs::Knobs, plan::Plan, world::World};
+use crate::{
+    knobs::{Knobs, seeded_rng},
+    plan::Plan,
+    world::World,
+};
 
 /// The knobs of backups.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -26,6 +32,9 @@ pub struct Backups {
     pub increments: usize,
     /// Whether that backup is a continuous one, without increments. One of its points is restored.
     pub follows: bool,
+    /// A problem that another continuous backup meets, once the cluster is healthy again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lasting_backup_problem: Option<LastingProblem>,
     /// Whether the calls of each backup fail at their sites, also after the healing, so that it tries a shard again.
     pub fails_backup_calls: bool,
 }
@@ -44,10 +53,18 @@ impl Workload for Backups {
         }
         let (own, clocks) = (world.clone(), ttls::Clocks::of(&plan));
         let copied = match self.follows {
-            true => world.watcher().spawn(points::follow_under_faults(own, plan.heal_at, clocks)),
+            true => world.watcher().spawn(series::follow_under_faults(own, plan.heal_at, clocks)),
             false => world.watcher().spawn(copy::back_up_under_faults(own, plan.heal_at, self.increments, clocks)),
         };
         let Some(backup) = copied.await.expect("clients do not die") else { return };
+        if let Some(problem) = self.lasting_backup_problem {
+            phases.wait_for(Phase::Healed).await;
+            let check =
+                series::check_lasting_problem(world.clone(), problem, seeded_rng(world.knobs().seed, "problem"));
+            if let Err(why) = world.watcher().spawn(check).await.expect("clients do not die") {
+                return copy::wrong(&world, why).unwrap_or_default();
+            }
+        }
         phases.wait_for(Phase::Stopped).await;
         restore::require_equal_restore(&world, backup).await;
     }

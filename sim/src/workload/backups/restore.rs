@@ -10,15 +10,13 @@ use matrixkv::{
     etcd_layer::rows::RESERVED_RANGE_START,
     wire::Versioned,
 };
-use matrixkv_backup::{
-    self as backup, Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore,
-};
+use matrixkv_backup::{Backup, Moments, RestoreOptions, Selection, Tries, back_up, restore};
 use serde_json::{Value, json};
 
 use super::{
     content::{Content, Rows, compare, keyspace_rows, name},
     copy::{BACKUP_DIRS, BACKUP_PACE, BACKUP_PREFIX, BackedUp, Source},
-    points::open_point,
+    storage::SimStorage,
     ttls::SKEW_MAX,
     undo,
 };
@@ -115,10 +113,10 @@ pub(super) async fn require_equal_restore(first: &World, backed_up: BackedUp) {
 
 /// Restores the backup into the new cluster, and checks the result. Must run on the first client's machine.
 async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: u64) -> Result<(), String> {
-    let BackedUp { disk, content: mut saved, source } = backed_up;
+    let BackedUp { storage, content: mut saved, source } = backed_up;
     // Ordinary requests do not see the etcd keyspaces, so those are compared separately.
     let keyspaces = keyspace_rows(&saved.rows.split_off(RESERVED_RANGE_START));
-    let (env, nodes) = (&world.env_with(FIRST_CLIENT, disk), world.knobs().nodes);
+    let (env, nodes) = (&world.env(FIRST_CLIENT), world.knobs().nodes);
     let (first, last) = (world.http_address(0), world.http_address(nodes - 1));
     let deadline = env.now() + TIMEOUT;
     // With `peers`, a node serves reads before it accepts writes, so wait for `/ready` too.
@@ -145,13 +143,13 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     let saved = &saved;
     env.sleep(SKEW_MAX + TIME_AGE_MAX).await;
     let backup = match &source {
-        Source::Increments(increments) => Backup::open(&env.shared_disk(), Path::new(BACKUP_DIRS[*increments]))?,
-        Source::Point(chain) => open_point(env, chain)?,
+        Source::Increments(increments) => Backup::open(&storage.repository(), Path::new(BACKUP_DIRS[*increments])),
+        Source::Point(point) => point.open(env).await,
     };
-    backup.verify()?;
+    let backup = backup.and_then(|backup| backup.verify().map(|()| backup)).map_err(|error| error.to_string())?;
     if !has_owner && !saved.users().is_empty() {
         let refusal = Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, false, TRIES, || {}).await;
-        if !refusal.is_err_and(|why| why.contains("open to every client")) {
+        if !refusal.is_err_and(|error| error.to_string().contains("open to every client")) {
             return Err("keys of a protected cluster are restored into an open one".into());
         }
     }
@@ -184,8 +182,8 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     undo::require_undo(env, &reader, &backup, saved, began).await?;
     let reader = restore_in_use(env, &reader, &backup, saved).await?;
     if let Source::Increments(increments) = source {
-        require_refusal(env, &reader, &backup).await?;
-        if increments > 0 && Backup::open(&env.shared_disk(), Path::new(BACKUP_DIRS[increments])).is_ok() {
+        require_refusal(env, &storage, &reader, &backup).await?;
+        if increments > 0 && Backup::open(&storage.repository(), Path::new(BACKUP_DIRS[increments])).is_ok() {
             return Err("an increment is opened although its full backup has changed".into());
         }
     }
@@ -264,20 +262,19 @@ fn put_administrator(name: &str) -> String {
 
 /// Checks that backups of two clusters cannot be mixed. The new cluster must not supply an increment on top of `last`,
 /// nor complete the full backup once its last file has been removed.
-async fn require_refusal(env: &Platform, node: &str, last: &Backup) -> Result<(), String> {
-    let nodes = [node.to_owned()];
-    let foreign = backup::Place::new(&env.shared_disk(), Path::new("/foreign"));
-    let increment = back_up_since(env, &nodes, foreign, Some(last), BACKUP_PACE, Moments::PerShard, |_| {}).await;
-    if !increment.is_err_and(|why| why.contains("another cluster")) {
+async fn require_refusal(env: &Platform, storage: &SimStorage, node: &str, last: &Backup) -> Result<(), String> {
+    let context = storage.context(env, &[node.to_owned()]);
+    let increment = back_up(&context, Path::new("/foreign"), Some(last), BACKUP_PACE, Moments::PerShard).await;
+    if !increment.is_err_and(|error| error.to_string().contains("another cluster")) {
         return Err("an increment is made since the backup of another cluster".into());
     }
     let folder = Path::new(BACKUP_DIRS[0]);
-    let files = Backup::open(&env.shared_disk(), folder)?.shards();
-    env.disk().remove(&folder.join(format!("{files:06}.rows"))).map_err(|error| error.to_string())?;
-    match back_up(env, &nodes, folder, BACKUP_PACE, Moments::PerShard, |_| {}).await {
+    let files = Backup::open(&storage.repository(), folder).map_err(|error| error.to_string())?.shards();
+    storage.volume().remove(&folder.join(format!("{files:06}.rows")));
+    match back_up(&context, folder, None, BACKUP_PACE, Moments::PerShard).await {
         Ok(_) if files == 1 => Ok(()),
         Ok(_) => Err("a backup is continued with the keys of another cluster".into()),
-        Err(why) if files > 1 && why.contains("another cluster") => Ok(()),
+        Err(why) if files > 1 && why.to_string().contains("another cluster") => Ok(()),
         Err(why) => Err(format!("a backup of the restored cluster fails: {why}")),
     }
 }

@@ -44,20 +44,24 @@ pub(super) async fn require_undo(
     }
 
     let selection = Selection::prefix(BACKUP_PREFIX);
-    let preview = selection.preview(env, &nodes, backup, TRIES, || {}).await?;
+    let preview = selection.preview(env, &nodes, backup, TRIES, || {}).await.map_err(|error| error.to_string())?;
     let (different, equal) = (is_different.into(), (!is_different).into());
     let expected = Preview { missing: deleted.len() as u64, different, equal, ended: preview.ended };
     if preview != expected {
         return Err(format!("a dry run counts {preview:?}, not {expected:?}"));
     }
-    let sums = selection.restore(env, &nodes, backup, false, TRIES, || {}).await?;
+    let sums = selection.restore(env, &nodes, backup, false, TRIES, || {}).await.map_err(|error| error.to_string())?;
     if (sums.done, sums.kept) != (expected.missing, 1) {
         return Err(format!("a restore of the {} missing keys of a prefix gives {sums:?}", deleted.len()));
     }
     require_rows(env, node, &wanted, began).await?;
 
-    selection.restore(env, &nodes, backup, true, TRIES, || {}).await?;
-    selection.moved_to(COPIES).restore(env, &nodes, backup, false, TRIES, || {}).await?;
+    selection.restore(env, &nodes, backup, true, TRIES, || {}).await.map_err(|error| error.to_string())?;
+    selection
+        .moved_to(COPIES)
+        .restore(env, &nodes, backup, false, TRIES, || {})
+        .await
+        .map_err(|error| error.to_string())?;
     for key in own {
         wanted.insert(key.clone(), saved.rows[key].clone());
         wanted.insert([COPIES, &key[BACKUP_PREFIX.len()..]].concat(), saved.rows[key].clone());

@@ -24,6 +24,7 @@ use crate::{
     cluster::{Cluster, TIMEOUT, call::Call, login},
     knobs::millis,
     plan::Plan,
+    workload::backups::SimStorage,
 };
 
 /// Name and token of the second user.
@@ -87,15 +88,16 @@ pub async fn restore(caller: Caller, plan: &Plan) {
     // A restore refuses requests for a while, which the calm at the end of a trial does not allow.
     let latest = if plan.is_trial(world.knobs()) { plan.heal_at } else { plan.end_at + LATE_BY_MAX };
     world.sleep_until(caller.rng.duration(plan.heal_at / 5, plan.heal_at / 2)).await;
+    let context = SimStorage::default().context(env, &nodes);
     let (backup, backed_up) = loop {
         let (first, folder) = (caller.history.lock().newest, format!("{FOLDER}-{}", world.now().as_millis()));
         if first > 1
-            && back_up(env, &nodes, Path::new(&folder), PACE, Moments::One, |_| {}).await.is_ok()
+            && back_up(&context, Path::new(&folder), None, PACE, Moments::One).await.is_ok()
             // A read after the backup gives an upper bound on the backup's revision.
             && let Ok(after) = caller.range(RangeRequest { count_only: true, ..all_keys() }).await
         {
-            let backup = Backup::open(&env.shared_disk(), Path::new(&folder));
-            let backup = backup.expect("the disk of the administrator has no faults");
+            let backup = Backup::open(&context.repository, Path::new(&folder));
+            let backup = backup.expect("the storage of the administrator has no faults");
             break (backup, first..=after.header.unwrap_or_default().revision);
         }
         if world.now() >= latest {

@@ -242,7 +242,8 @@ mod tests {
         let keys = [(); 3].map(|()| x25519::Identity::generate());
         let [first, second, _] = keys.each_ref().map(|key| key.to_public().to_string());
         let recipients = Recipients::parse(&format!("{first}, {second}\n")).unwrap();
-        let opens = keys.map(|key| recipients.are_opened_by(&Identities::parse(key.to_string().expose_secret()).unwrap()));
+        let opens =
+            keys.map(|key| recipients.are_opened_by(&Identities::parse(key.to_string().expose_secret()).unwrap()));
         assert_eq!(opens, [true, true, false]);
         assert_eq!(recipients.fingerprint(), Recipients::parse(&format!("{second} {first}")).unwrap().fingerprint());
 
