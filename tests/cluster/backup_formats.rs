@@ -110,6 +110,39 @@ pub mod encrypted {
     }
 
     #[test]
+    fn a_spare_key_opens_a_backup_and_a_locked_identity_is_named() {
+        let folder = Folder::new();
+        let s3 = Server::start();
+        let node = filled(&folder);
+        let [(identity, key, public), (_, spare_key, spare)] = ["key", "spare"].map(|name| keys(&folder, name));
+        s3.ctl(&node, &["backup", "full", "--encrypt-to", &public, "--encrypt-to", &spare], 0);
+        for key in [&key, &spare_key] {
+            s3.ctl(&node, &["backup", "full", "--verify", "--identity", key], 0);
+        }
+        s3.ctl(&node, &["backup", "plain", "--encrypt-to", ""], 2);
+
+        fs::write(&key, age::encrypt(&identity.to_public(), b"a key").unwrap()).unwrap();
+        let refusal = s3.ctl(&node, &["backup", "full", "--verify", "--identity", &key], 2);
+        assert!(refusal.contains("passphrase") && !refusal.contains("UTF-8"), "{refusal}");
+    }
+
+    #[test]
+    fn a_series_that_is_encrypted_again_stays_verified_unless_a_file_is_cut() {
+        let folder = Folder::new();
+        let s3 = Server::start();
+        let node = filled(&folder);
+        let series = Series { s3: &s3, node: &node, root: "nightly" };
+        let [(old, _, public), (new, ..)] = ["old", "new"].map(|name| keys(&folder, name));
+        series.add(&["--keep", "1", "--encrypt-to", &public]);
+        let file = node.plan.folder.join(series.path(0)).join("000002.rows");
+        let stored = age::encrypt(&new.to_public(), &age::decrypt(&old, &fs::read(&file).unwrap()).unwrap()).unwrap();
+        fs::write(&file, &stored).unwrap();
+        assert_eq!(series.summary(), "1");
+        fs::write(&file, &stored[..stored.len() - 1]).unwrap();
+        assert_eq!(series.summary(), "1:damaged");
+    }
+
+    #[test]
     fn an_interrupted_backup_does_not_mix_plain_and_encrypted_files() {
         let folder = Folder::new();
         let s3 = Server::start();

@@ -18,28 +18,36 @@ use crate::{
 };
 
 /// A running `ctl backup --follow`. Dropping it kills it.
-struct Continuous {
+pub struct Continuous {
     child: Child,
     log: PathBuf,
 }
 
 impl Continuous {
-    fn start(series: &Series, options: &[&str]) -> Continuous {
+    pub fn start(series: &Series, options: &[&str]) -> Continuous {
         Continuous::of(
             series,
             series.s3.command(series.node, &[&["backup", series.root, "--follow"], options].concat()),
         )
     }
 
-    fn of(series: &Series, mut command: Command) -> Continuous {
+    pub fn of(series: &Series, mut command: Command) -> Continuous {
         let logs = (0..).map(|number| series.node.plan.folder.join(format!("follow-{number}.log")));
         let log = logs.into_iter().find(|log| !log.exists()).unwrap();
         let file = fs::File::create(&log).unwrap();
         Continuous { child: command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(), log }
     }
 
-    fn says(&self, words: &str) {
+    pub fn says(&self, words: &str) {
         within(words, || fs::read_to_string(&self.log).unwrap().contains(words));
+    }
+
+    pub fn has_not_said(&self, words: &str) {
+        assert!(!fs::read_to_string(&self.log).unwrap().contains(words), "{words}");
+    }
+
+    pub fn exit_code(&mut self) -> Option<i32> {
+        wait(&mut self.child).code()
     }
 }
 
@@ -161,6 +169,9 @@ fn a_mistake_and_a_disaster_are_undone_up_to_a_point() {
     let start = periods(&series)[0]["from"].as_str().unwrap().to_owned();
     assert!(restore(&["2020-01-01T00:00:00+01:00"], 1).contains(&format!("the nearest period is from {start}")));
     assert!(restore(&[before_mistake.trim_end_matches('Z')], 2).contains("has no zone"));
+    let typed = before_mistake.replace('T', " ").replace('Z', " UTC");
+    assert!(restore(&[&typed, "--prefix", "jobs/", "--dry-run"], 0).contains(&format!("the moment {before_mistake}")));
+    assert!(restore(&["-5h"], 1).contains(&format!("the nearest period is from {start}")));
 
     signal("-TERM", second.child.id());
     within("its files are gone", || fs::read_dir(folder.0.join("series/following")).unwrap().count() == 0);

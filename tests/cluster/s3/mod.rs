@@ -1,5 +1,6 @@
 //! Backups in S3, against a stand-in for it.
 
+mod credentials;
 pub mod server;
 mod tls;
 

@@ -40,6 +40,8 @@ pub enum Fault {
     None,
     /// It has no effect, and gets this status and code.
     Refuse(u16, &'static str),
+    /// The request has no effect, and succeeds with this body.
+    Respond(String),
     /// It has its effect, and the connection is closed.
     LoseAnswer,
     Delay(Duration),
@@ -189,6 +191,7 @@ fn serve_connection(stream: impl Read + Write, bucket: &Mutex<Bucket>) -> io::Re
         }
         let Answer { status, body } = match fault {
             Fault::Refuse(status, code) => error(&request, status, code),
+            Fault::Respond(ref body) => answer(200, body.as_str()),
             Fault::EmptyListing => Bucket::default().list(&request),
             _ => locked.serve(&request),
         };
