@@ -30,6 +30,10 @@ pub struct ConfigFlags {
     /// MATRIXKV_HOLD_UPGRADE]
     #[arg(long)]
     hold_upgrade: bool,
+    /// If the cluster is new, serve no client until `ctl restore` is complete or `ctl open` is run [env:
+    /// MATRIXKV_AWAIT_RESTORE]
+    #[arg(long)]
+    await_restore: bool,
 }
 
 impl ConfigFlags {
@@ -57,6 +61,7 @@ impl ConfigFlags {
             ("--data", "dir-data", self.data.clone()),
             ("--secret", "security.secret-path", self.secret.clone()),
             ("--hold-upgrade", "hold-upgrade", self.hold_upgrade.then(|| "true".into())),
+            ("--await-restore", "await-restore", self.await_restore.then(|| "true".into())),
         ];
         let command_line_flags =
             command_line_flags.into_iter().filter_map(|(flag, key, text)| Some((flag, key, text?))).collect();

@@ -80,6 +80,8 @@ pub struct Connection {
     host: String,
     /// The value of the `Authorization` header, if the address included a token.
     authorization: Option<String>,
+    /// A further header that every request on this connection gets.
+    extra_header: Option<(&'static str, &'static str)>,
     sender: SendRequest<Full<Bytes>>,
     /// Whether the last response had `Connection: close`, as a proxy's may. hyper reports the closure only a little
     /// later.
@@ -93,6 +95,11 @@ impl Connection {
         let Some((token, address)) = address.rsplit_once('@') else { return Connection::connect(env, address).await };
         let connection = Connection::open_with_tls_probe(env, address, "/version").await?;
         Ok(Connection { authorization: Some(format!("Bearer {token}")), ..connection })
+    }
+
+    /// Adds `extra_header` to every request on this connection.
+    pub(super) fn with_header(self, extra_header: Option<(&'static str, &'static str)>) -> Connection {
+        Connection { extra_header, ..self }
     }
 
     /// Opens a connection on which a token can safely be sent. Without TLS, first sends a `GET` of `probe_path` to
@@ -132,7 +139,7 @@ impl Connection {
             // Ignore the result: callers see a connection error through their own requests.
             let _ = connection.await;
         });
-        Ok(Connection { host: address.to_owned(), authorization: None, sender, is_closing: false })
+        Ok(Connection { host: address.to_owned(), authorization: None, extra_header: None, sender, is_closing: false })
     }
 
     /// Overrides the `Host` header, which defaults to the address.
@@ -198,7 +205,7 @@ impl Connection {
         self.sender.ready().await.map_err(closed)?;
         let request = Request::builder().method(method).uri(path).header("host", &self.host);
         let authorization = self.authorization.as_deref().map(|token| ("authorization", token));
-        let headers = headers.iter().copied().chain(authorization);
+        let headers = headers.iter().copied().chain(authorization).chain(self.extra_header);
         let request = headers.fold(request, |request, (name, value)| request.header(name, value));
         let request = request.body(Full::new(body)).map_err(|error| RequestError::NotSent(error.to_string()))?;
         let response = self.sender.send_request(request).await.map_err(|error| classify_send_error(&error))?;

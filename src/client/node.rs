@@ -44,6 +44,8 @@ const BATCHING_PAUSE_AFTER_REJECTION: Duration = Duration::from_secs(10);
 /// One node as the client sees it: its address, connections and recent health.
 pub(super) struct NodeClient {
     address: String,
+    /// A header that every request to this node gets, also a batch.
+    extra_header: Option<(&'static str, &'static str)>,
     state: Mutex<NodeClientState>,
     /// Number of batchable requests in flight to this node.
     batchable_in_flight: AtomicUsize,
@@ -97,10 +99,20 @@ impl NodeClient {
     pub fn new(address: String) -> NodeClient {
         NodeClient {
             address,
+            extra_header: None,
             state: Mutex::default(),
             batchable_in_flight: AtomicUsize::new(0),
             queue: BatchQueue::default(),
         }
+    }
+
+    /// Returns a new client of the same node, which adds `header` to every request.
+    pub fn with_header(&self, header: (&'static str, &'static str)) -> NodeClient {
+        NodeClient { extra_header: Some(header), ..NodeClient::new(self.address.clone()) }
+    }
+
+    async fn connect(&self, env: &Platform) -> Result<Connection, RequestError> {
+        Ok(Connection::open(env, &self.address).await?.with_header(self.extra_header))
     }
 
     /// Returns the hashed id with which the node last identified itself, in the route hint of a response, and the time
@@ -140,7 +152,7 @@ impl NodeClient {
             buggify!(Client, "client-request-refused", return Err(injected_not_sent_error()));
             let mut connection = match idle_connection {
                 Some(connection) => connection,
-                None => Connection::open(env, &self.address).await?,
+                None => self.connect(env).await?,
             };
             is_connected = true;
             buggify!(Client, "client-request-postponed", |pause| return Err(send_request_late(
@@ -239,7 +251,7 @@ impl NodeClient {
         let idle_connection = self.state().take_idle(env.now());
         let opened = match idle_connection {
             Some(connection) => Some(Ok(connection)),
-            None => within(env, connect_timeout, Connection::open(env, &self.address)).await,
+            None => within(env, connect_timeout, self.connect(env)).await,
         };
         let mut connection = match opened.unwrap_or_else(|| Err(self.timeout_error(connect_timeout, false))) {
             Ok(connection) => connection,
@@ -295,7 +307,7 @@ impl NodeClient {
 
     /// Sends a request with a streaming response on a new connection, and returns once the response headers arrive.
     pub async fn open_stream(&self, env: &Platform, request: Request<'_>) -> Result<Response<Incoming>, RequestError> {
-        let mut connection = Connection::open(env, &self.address).await?;
+        let mut connection = self.connect(env).await?;
         connection.send(request.method, request.path, request.headers, request.body).await
     }
 

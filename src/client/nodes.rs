@@ -60,6 +60,11 @@ impl NodePool {
         NodePool { follows_route_hints: false, round_robin_counter: Some(Arc::default()), ..self }
     }
 
+    /// Adds `header` to every request.
+    pub fn with_header(self, header: (&'static str, &'static str)) -> Self {
+        NodePool { all: self.all.iter().map(|node| Arc::new(node.with_header(header))).collect(), ..self }
+    }
+
     /// Sends `request` to one node after another until one responds, trying each at most once. A request other than a
     /// read does not fail over once it may have been sent.
     pub async fn send(&self, request: Request<'_>) -> Result<Answer, RequestError> {

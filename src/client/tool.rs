@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 
 use super::{
     Client, Failure,
+    api::export::RESTORING_HEADER,
     http::{Answer, RequestError, format_error_response},
     kv::failure_from_response,
     nodes::NodePool,
@@ -49,6 +50,13 @@ impl ToolClient {
         // Use round-robin instead of route hints. A bulk load has sorted keys, so hints would send all its requests to
         // one leader at a time.
         ToolClient { nodes: Client::with_env(env.clone(), addresses).nodes.round_robin(), retries }
+    }
+
+    /// Creates a client for a restore. With an administrator's token, it also reaches the keys of a cluster that is
+    /// closed to clients (`await-restore`).
+    pub fn for_restore(env: &Platform, addresses: &[String], timeout: Duration) -> Self {
+        let ToolClient { nodes, retries } = ToolClient::new(env, addresses, timeout);
+        ToolClient { nodes: nodes.with_header(RESTORING_HEADER), retries }
     }
 
     /// Creates a client for benchmarks, which retries after a short fixed delay instead of backing off.

@@ -297,6 +297,9 @@ pub enum CtlCommand {
     /// Restore the users, settings and keys of the backup in DIR into an empty cluster. With --prefix, --start or
     /// --end, restore only those keys, into a cluster that may be in use
     Restore(RestoreArgs),
+    /// Open a cluster that was started with `await-restore` to its clients, without a complete restore. It cannot be
+    /// closed again
+    Open,
 }
 
 /// Commands for the settings of the cluster.

@@ -5,7 +5,7 @@ use clap::{Command, builder::Styles};
 /// The commands, grouped by task. A command that is missing here is listed under [`OTHERS_HEADING`].
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Keys", &["get", "set", "delete", "scan", "txn", "watch", "lock"]),
-    ("Data sets", &["load", "verify", "backup", "backups", "restore", "etcd"]),
+    ("Data sets", &["load", "verify", "backup", "backups", "restore", "open", "etcd"]),
     ("State of the cluster", &["status", "timeline", "top", "health", "settled", "stores", "operators"]),
     ("Shards", &["shards", "shard", "where", "split", "merge", "transfer-leader", "add-replica", "remove-replica"]),
     ("Nodes", &["drain", "undrain", "remove-store", "recover", "restored", "prophet", "upgrade"]),

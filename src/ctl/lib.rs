@@ -97,6 +97,7 @@ use matrixkv_client::{
     Client, Failure,
     api::{
         cluster::{Shards, StoreState},
+        export::BackupCommand,
         operators::Admin,
     },
     http::{Answer, Connection, RequestError, format_error_response, host_of},
@@ -450,6 +451,11 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         CtlCommand::Backup(args) => backup::backup(env, nodes, args).await,
         CtlCommand::Backups { dir } => backups::list(env, &dir),
         CtlCommand::Restore(args) => restore::restore(env, nodes, args).await,
+        CtlCommand::Open => {
+            let body = show::json(BackupCommand::Open {});
+            let response = send_request(env, nodes, "POST", "/backups", body.as_bytes()).await;
+            print_if_successful(response, "the cluster is open to clients".to_owned())
+        }
     }
 }
 

@@ -4,20 +4,32 @@
 //! While the cluster has no users, any client that can reach the node has full access. The exception is a node that
 //! uses TLS and tokens without requiring client certificates, unless it is configured as `insecure`. A node whose
 //! cluster secret contains the first administrator's token serves no client until Prophet has added that user.
+//!
+//! A cluster that was founded with `await-restore` is *closed*: it serves only administration and restores. Its clients
+//! are refused before they are authenticated, because their users are not restored yet, and a client does not retry
+//! after an authentication error.
+//!
+//! Invariant: a node serves clients only once it knows that its cluster is open (simulator check `Backup`, test
+//! `a_closed_cluster_serves_no_client_until_it_is_restored`).
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, RwLock, RwLockReadGuard},
+    sync::{
+        Arc, RwLock, RwLockReadGuard,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use matrixkv_base::{
     config::SecurityConfig,
+    planted,
     probe::probe,
     types::{KeyRange, Role, User},
     wire::Op,
 };
 use matrixkv_client::token_hash;
+use matrixkv_core::health::{CLOSED_CLUSTER_HELP, CLOSED_CLUSTER_PROBLEM};
 use tokio::sync::Notify;
 
 use crate::{
@@ -39,6 +51,8 @@ pub struct AccessControl {
     awaits_first_admin: bool,
     /// The cluster's users. `None` until the node has learned them.
     known_users: RwLock<Option<Arc<UserIndex>>>,
+    /// Whether this node knows that its cluster is open to clients. False while `known_users` is `None`.
+    is_cluster_open: AtomicBool,
     /// The node's status. While `known_users` is `None`, it provides the reason.
     status: Arc<NodeStatus>,
     /// Returns the time since the Unix epoch, against which rotated tokens expire.
@@ -62,6 +76,8 @@ pub enum Caller {
     /// The node cannot authenticate clients yet, for the given reason: it does not know the users, or is waiting for
     /// the first administrator.
     NotReady(Arc<str>),
+    /// A client of a cluster that is closed until it is restored.
+    ClusterClosed,
     /// A client without a valid token, and the reason for rejecting it.
     Unauthenticated(&'static str),
     /// An authenticated user.
@@ -97,8 +113,9 @@ impl Token {
 }
 
 impl AccessControl {
-    /// Creates the user cache. `users` is the list that the node last knew, if any.
-    pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> AccessControl {
+    /// Creates the user cache. `users` is the list that the node last knew, if any, and `is_closed` is
+    /// whether the cluster was closed to clients at that time.
+    pub fn new(config: &SecurityConfig, users: Option<Vec<User>>, is_closed: bool) -> AccessControl {
         let awaits_first_admin = config.first_admin.is_some() && config.token_auth;
         AccessControl {
             requires_tokens: config.token_auth,
@@ -107,6 +124,7 @@ impl AccessControl {
                 || config.insecure
                 || !config.token_auth,
             awaits_first_admin,
+            is_cluster_open: AtomicBool::new(users.is_some() && !is_closed),
             known_users: RwLock::new(users.map(|users| Arc::new(UserIndex::new(users)))),
             status: Arc::default(),
             clock: Box::new(|| Duration::MAX),
@@ -145,6 +163,21 @@ impl AccessControl {
     /// Replaces the cached users with the cluster's current list.
     pub fn set_users(&self, users: Vec<User>) {
         *self.known_users.write().expect("lock poisoned") = Some(Arc::new(UserIndex::new(users)));
+    }
+
+    /// Lets clients in. The users must be set first, or clients would be authenticated against those from before the
+    /// restore.
+    pub(crate) fn open_to_clients(&self) {
+        self.is_cluster_open.store(true, Ordering::Release);
+    }
+
+    /// Returns the caller that every client counts as, unless this node knows that its cluster is open.
+    pub(crate) fn refused_client(&self) -> Option<Caller> {
+        planted!(ServeBeforeRestore, return None);
+        if self.is_cluster_open.load(Ordering::Acquire) {
+            return None;
+        }
+        Some(self.why_not_joined().map_or(Caller::ClusterClosed, Caller::NotReady))
     }
 
     /// Returns all users, or `None` if this node has not received the list yet.
@@ -194,6 +227,11 @@ impl AccessControl {
     }
 }
 
+/// Returns the error that a [`Caller::ClusterClosed`] gets.
+pub fn closed_cluster_error() -> Error {
+    Error::new(Cause::Starting, format!("{CLOSED_CLUSTER_PROBLEM}. An administrator must {CLOSED_CLUSTER_HELP}"))
+}
+
 impl UserIndex {
     fn new(all: Vec<User>) -> UserIndex {
         let mut users = UserIndex { by_name: BTreeMap::new(), by_token_hash: BTreeMap::new() };
@@ -213,7 +251,7 @@ impl Caller {
     pub fn name(&self) -> &str {
         match self {
             Caller::Anonymous => "",
-            Caller::NotReady(_) => "unknown",
+            Caller::NotReady(_) | Caller::ClusterClosed => "unknown",
             Caller::Unauthenticated(_) => "a stranger",
             Caller::User(user) => &user.name,
         }
@@ -294,6 +332,7 @@ impl Caller {
             Caller::NotReady(reason) => {
                 Err(Error::new(Cause::Starting, format!("this node is starting: {reason}. {STARTUP_ERROR_HINT}")))
             }
+            Caller::ClusterClosed => Err(closed_cluster_error()),
             Caller::Unauthenticated(reason) => Err(Error::new(Cause::Unauthenticated, *reason)),
             Caller::User(user) => Ok(Some(user)),
         }

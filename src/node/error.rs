@@ -35,7 +35,7 @@ pub enum Cause {
     Unauthenticated,
     /// The caller lacks the required permission.
     Denied,
-    /// This node has not joined its cluster yet, or the cluster is new and not yet replicated.
+    /// This node has not joined its cluster yet, or the cluster is new and not yet replicated or restored.
     Starting,
     /// This node is shutting down.
     Stopping,

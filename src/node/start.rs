@@ -210,7 +210,8 @@ impl Node {
         let own_versions = data_dir.node_record.versions.clone();
         let checks_passed_sender = SignalSender::new();
         let clock = env.clone();
-        let access = AccessControl::new(&config.security, data_dir.known_users());
+        let is_closed = data_dir.cluster_policy.as_ref().is_some_and(|policy| policy.settings.is_closed);
+        let access = AccessControl::new(&config.security, data_dir.known_users(), is_closed);
         let access = Arc::new(access.with_status_and_clock(router.node_status().clone(), move || clock.unix_time()));
         let metrics = Arc::<Metrics>::default();
         let browser_guard = port::CrossSiteRequestGuard::new(&config, Some(access.clone()));

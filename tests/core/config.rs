@@ -30,6 +30,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("hold-upgrade", "true"),
     ("disown-incarnation", "3"),
     ("restored", "\"monday\""),
+    ("await-restore", "true"),
     ("redis.addr", r#""127.0.0.1:6379""#),
     ("redis.advertise-addr", "\"node0:7000\"\nredis.addr = \"127.0.0.1:6379\""),
     ("redis.pipeline-order", r#""shard""#),

@@ -257,6 +257,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             (&[Linearizable], &[Scenario("transactions::pipelines_keep_their_order_across_shards")])
         }
         Bug::RestoreIgnoresBackupAge => (&[Backup], &[Scenario("backups::a_chain_of_increments_restores_exactly")]),
+        Bug::ServeBeforeRestore => {
+            (&[Backup], &[Processes("closed::a_closed_cluster_serves_no_client_until_it_is_restored")])
+        }
         Bug::StayOnStoreWithoutSpace => (
             &[Converged],
             &[Scenario("moves::placement_follows_disk_space"), Core("replicas_leave_stores_that_refuse_writes")],

@@ -60,7 +60,7 @@ macro_rules! configuration {
 
         impl ClusterSettings {
             fn read(values: SettingLookup) -> Self {
-                Self { shard_capacity: DEFAULT_SHARD_CAPACITY, first_generation: 0, $($($($($c_field: field_value_or_default(values, $c_path),)?)*)?)* }
+                Self { shard_capacity: DEFAULT_SHARD_CAPACITY, first_generation: 0, is_closed: false, $($($($($c_field: field_value_or_default(values, $c_path),)?)*)?)* }
             }
         }
     };

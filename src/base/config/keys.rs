@@ -112,6 +112,9 @@ configuration! {
         /// starts a restore of all nodes from snapshots of their volumes; use a new name for each restore. The nodes
         /// wait for each other, and each shard continues from its latest log
         restored: Option<String> = "restored", AtStartup("none, and the node starts as usual"), Name;
+        /// a cluster that this node founds serves no client until `ctl restore` is complete or `ctl open` is run; set
+        /// it on all nodes. It has no effect on an existing cluster
+        await_restore: bool = "await-restore", Value("false"), Flag;
         /// listen address for clients of Redis
         redis_addr: Option<String> = "redis.addr", AtStartup("port 6379, or off if the file gives a role"), Address;
         /// the address that the node reports to Redis Sentinel clients; if it is a loopback address, clients on other
@@ -478,6 +481,9 @@ pub struct ClusterSettings {
     /// that key versions from before the backup are not reused. Zero if there was no restore. Administrators do not set
     /// this field: it is distributed with the settings so that it survives the loss of Prophet's quorum.
     pub first_generation: u64,
+    /// Whether the cluster was founded with `await-restore` and has not been opened yet, so that it serves no client.
+    /// The field is only set at the bootstrap, so an open cluster never closes. Requires cluster version 18.
+    pub is_closed: bool,
 }
 
 crate::tagged_fields!(ClusterSettings {
@@ -500,6 +506,7 @@ crate::tagged_fields!(ClusterSettings {
         prefer_leaders,
     ],
     2 => first_generation,
+    4 => is_closed,
 });
 
 /// The value of `merge_after` in a cluster or an encoding that lacks the setting. It must never change, even if the

@@ -262,4 +262,6 @@ bugs! {
     /// Replicas leave a store that rejects writes only for stores below `high-space-ratio`, and only within their zones.
     /// A shard may then reject writes for good, although other stores have space.
     StayOnStoreWithoutSpace = "stay-without-space",
+    /// A cluster that was founded with `await-restore` serves its clients before it is restored.
+    ServeBeforeRestore = "serve-before-restore",
 }

@@ -101,6 +101,8 @@ pub enum ProblemCode {
     UpgradeHeld,
     /// A store has an orphaned range: it keeps the rows of a former replica, and no shard serves their keys.
     RowsKept,
+    /// A new cluster serves no client until it is restored from a backup, or opened.
+    Closed,
     /// Any other problem that Prophet has detected from heartbeats. Prophet sends only the messages, without a code.
     #[default]
     Other,

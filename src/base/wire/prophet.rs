@@ -195,6 +195,8 @@ pub enum ProphetRequest {
     /// Raises [`ClusterSettings::first_generation`], so that a cluster restored from a backup does not reuse key
     /// versions. Requires [`ClusterVersion::RELEASE_0_2_0`].
     RaiseKeyVersionGeneration(u64),
+    /// Clears [`ClusterSettings::is_closed`]. Requires [`ClusterVersion::RELEASE_0_2_0`].
+    OpenToClients,
 }
 
 impl ProphetRequest {

@@ -17,6 +17,10 @@ use crate::row_format::{escape, unescape};
 /// API.
 pub const ETCD_ROWS_HEADER: (&str, &str) = ("etcd-rows", "true");
 
+/// The header with which an administrator's restore uses the keys of a cluster that is closed to clients
+/// (`await-restore`). It has no effect in an open cluster.
+pub const RESTORING_HEADER: (&str, &str) = ("restoring", "true");
+
 /// A page of the rows of one shard. Its keys and values are escaped as in the files of a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -122,7 +126,7 @@ pub struct ExportedUser {
     pub backup: bool,
 }
 
-/// A command that tells the cluster about a completed backup, a new restore point or an upcoming restore.
+/// A command that tells the cluster about a completed backup, a new restore point or a restore.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
@@ -142,6 +146,9 @@ pub enum BackupCommand {
         /// metadata.
         generation: u64,
     },
+    /// Opens a cluster that was started with `await-restore` to its clients. This command needs the role `admin`, and
+    /// changes nothing in an open cluster.
+    Open {},
 }
 
 /// A request for the revisions of all shards in a cut (a consistent snapshot of all shards).

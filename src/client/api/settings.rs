@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 pub struct Settings {
     /// All settings.
     pub settings: Vec<Setting>,
+    /// Whether the cluster was started with `await-restore`, and still serves no client.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub closed: bool,
     /// The error message, which is empty on success.
     pub error: String,
 }

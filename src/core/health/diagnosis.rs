@@ -6,8 +6,9 @@ use std::{
 };
 
 use super::{
-    HealthPoll, MemberPollStatus, NodeResponsiveness, ObservedCluster, ObservedStore, PollResponse,
-    ProphetLeaderStatus, ShardCounts, UnavailableReason, format_list, shards::ObservedShard,
+    CLOSED_CLUSTER_HELP, CLOSED_CLUSTER_PROBLEM, HealthPoll, MemberPollStatus, NodeResponsiveness, ObservedCluster,
+    ObservedStore, PollResponse, ProphetLeaderStatus, ShardCounts, UnavailableReason, format_list,
+    shards::ObservedShard,
 };
 use crate::{
     Rejection,
@@ -107,6 +108,19 @@ impl Diagnosis {
                 remedy: "see docs/snapshots.md".into(),
             }];
             return health;
+        }
+        if self.poll.settings.as_ref().is_some_and(|settings| settings.is_closed) {
+            // Report only a notice, because setup scripts wait for a healthy cluster before they restore it.
+            let first_notice = health.problems.partition_point(|problem| problem.severity != Severity::Notice);
+            let closed = Problem {
+                code: ProblemCode::Closed,
+                severity: Severity::Notice,
+                what: CLOSED_CLUSTER_PROBLEM.into(),
+                since_ms: None,
+                under_way: String::new(),
+                remedy: CLOSED_CLUSTER_HELP.into(),
+            };
+            health.problems.insert(first_notice, closed);
         }
         if self.is_standalone() {
             health.problems.retain(|problem| problem.code != ProblemCode::FewReplicas);

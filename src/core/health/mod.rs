@@ -42,6 +42,14 @@ pub const MULTIPLE_CLUSTERS_HELP: &str = "clusters never merge. Choose the one t
     one. Then stop its nodes, move their data folders away and start them again, so that they join. `matrixkv ctl \
     restore` brings their keys over, see docs/reference/configuration.md";
 
+/// The reason that a cluster gives for serving no client, if it was founded with `await-restore`.
+pub const CLOSED_CLUSTER_PROBLEM: &str =
+    "the cluster is closed to clients until it is restored, since it was started with await-restore";
+
+/// Advice shown with [`CLOSED_CLUSTER_PROBLEM`].
+pub const CLOSED_CLUSTER_HELP: &str =
+    "complete a `matrixkv ctl restore`, or run `matrixkv ctl open` to serve the keys that the cluster has now";
+
 /// Advice shown when nodes ignore each other's messages.
 pub const IGNORED_NODE_HELP: &str =
     "if it lasts, stop the node that runs on a copy or was given up, and keep its folder; see docs/reference/copies.md";

@@ -115,6 +115,9 @@ impl Prophet {
                 let command = Command::RaiseKeyVersionGeneration(generation);
                 return self.propose_if_supported(ClusterVersion::RELEASE_0_2_0, ticket, &command);
             }
+            ProphetRequest::OpenToClients => {
+                return self.propose_if_supported(ClusterVersion::RELEASE_0_2_0, ticket, &Command::OpenToClients);
+            }
             ProphetRequest::LastRestorePoint => {
                 ProphetReply::LastBackup(self.cluster_metadata()?.last_restore_point_unix_secs())
             }

@@ -58,7 +58,7 @@ pub enum EtcdCommand {
 }
 
 pub(super) async fn run(env: &Platform, nodes: &[String], command: EtcdCommand) -> CommandStatus {
-    let tool = ToolClient::new(env, nodes, RETRY_TIMEOUT);
+    let tool = ToolClient::for_restore(env, nodes, RETRY_TIMEOUT);
     if let Err(error) = tool.check_reachable().await {
         return super::report_no_response(&error);
     }

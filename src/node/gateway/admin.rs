@@ -81,6 +81,21 @@ impl AdminGateway {
         Ok(())
     }
 
+    /// Opens a cluster that was founded with `await-restore`, and waits until the request deadline for all nodes to
+    /// learn of it. Repeating the command changes nothing.
+    pub async fn open_to_clients(&self) -> Result<(), Error> {
+        let deadline = self.env.now() + self.limits.request_deadline;
+        // An open cluster may have a version without the command.
+        if self.settings().await?.is_closed {
+            let description = "open the cluster to clients";
+            let command = self.router.send_prophet_command(ProphetRequest::OpenToClients);
+            self.audit_retryable_command(&description, description, command).await?;
+        }
+        // The settings travel with the users.
+        self.propagate_users(deadline).await;
+        Ok(())
+    }
+
     /// Recovers Prophet if it lost its quorum with the nodes named in `lost`. One surviving member then continues
     /// alone.
     pub async fn recover_prophet(&self, lost: &[String], stores: Option<&[StoreId]>) -> Result<(), Error> {

@@ -31,6 +31,9 @@ impl Gateway {
     }
 
     fn caller_for_login_token(&self, token: Option<&Token>) -> Caller {
+        if let Some(refused) = self.access.refused_client() {
+            return refused;
+        }
         if token.is_some() { self.access.identify(token) } else { self.access.caller(None) }
     }
 

@@ -163,7 +163,7 @@ impl Gateway {
     /// Creates a node's gateway on top of `services`. The initial caller has no token.
     pub(crate) fn from_services(env: Platform, services: ClientServices, limits: &Limits) -> Gateway {
         let ClientServices { router, transactions, watches, snapshots, budget, access, metrics, stop } = services;
-        let caller = access.caller(None);
+        let caller = access.refused_client().unwrap_or_else(|| access.caller(None));
         let shared = GatewayShared {
             health_checker: HealthChecker::new(router.clone()),
             recovery: RecoveryCoordinator::new(router.clone()),
@@ -219,11 +219,20 @@ impl Gateway {
         }
     }
 
-    /// Returns a gateway that acts for the user with this `token`.
+    /// Returns a gateway that acts for the client with this `token`. A closed cluster refuses all its requests.
     pub fn for_token(&self, token: Option<&Token>) -> Gateway {
+        self.for_caller(self.access.refused_client().unwrap_or_else(|| self.access.caller(token)), token)
+    }
+
+    /// Returns a gateway like [`Self::for_token`] that also works in a closed cluster, for administration and restores.
+    pub fn for_administration(&self, token: Option<&Token>) -> Gateway {
+        self.for_caller(self.access.caller(token), token)
+    }
+
+    fn for_caller(&self, caller: Caller, token: Option<&Token>) -> Gateway {
         Gateway {
             shared: self.shared.clone(),
-            caller: self.access.caller(token),
+            caller,
             token: token.cloned(),
             client_counters: self.client_counters.clone(),
             has_etcd_access: false,
@@ -237,7 +246,11 @@ impl Gateway {
 
     /// Returns a gateway that authenticates the same token again, because its user may have been changed or removed.
     pub fn reauthenticate(&self) -> Gateway {
-        self.for_token(self.token.as_ref())
+        // A refused client must stay refused. Any other caller was admitted, and an open cluster never closes.
+        match self.caller {
+            Caller::NotReady(_) | Caller::ClusterClosed => self.for_token(self.token.as_ref()),
+            _ => self.for_administration(self.token.as_ref()),
+        }
     }
 
     /// Returns the client's host address, for logs.

@@ -56,7 +56,7 @@ impl AdminGateway {
 
     /// Makes all nodes fetch the current user list, and waits until they have it or `deadline` passes. Returns, for
     /// each node, whether it has confirmed that it has the list.
-    async fn propagate_users(&self, deadline: Instant) -> Vec<NodeKnowledge> {
+    pub(super) async fn propagate_users(&self, deadline: Instant) -> Vec<NodeKnowledge> {
         let remaining = || deadline.since(self.env.now());
         self.access.user_refresh_needed.notify_one();
         let policy_version = async {

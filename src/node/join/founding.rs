@@ -7,9 +7,10 @@
 use std::time::Duration;
 
 use matrixkv_base::{
+    config::ClusterSettings,
     log,
     probe::probe,
-    types::{ClusterId, DecisionKind, ReplicaId, TraceEvent},
+    types::{ClusterId, ClusterVersion, DecisionKind, ReplicaId, TraceEvent},
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, Request, Response},
 };
 use matrixkv_core::{
@@ -182,7 +183,8 @@ impl ProphetTask {
         let founder = MemberInfo { id: ReplicaId(1), voter: true, ..own_member_info(&self.context) };
         let mut batch = Batch::new(engine.view());
         let version = self.context.newest_supported_version;
-        let settings = self.context.config.cluster.clone();
+        let is_closed = self.context.config.await_restore && version >= ClusterVersion::RELEASE_0_2_0;
+        let settings = ClusterSettings { is_closed, ..self.context.config.cluster.clone() };
         Prophet::write_bootstrap(cluster, &founder, version, settings, &mut batch)?;
         self.commit(engine, batch).await?;
         self.context

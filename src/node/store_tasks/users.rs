@@ -150,6 +150,9 @@ impl ClusterPolicySyncer {
             self.context.env.observe(&TraceEvent::UserListApplied { hash });
             self.access.set_users(users);
         }
+        if self.policy().is_some_and(|policy| !policy.settings.is_closed) {
+            self.access.open_to_clients();
+        }
         self.enforced_policy_version.store(self.policy().map_or(0, |policy| policy.version), Ordering::Release);
         Ok(true)
     }

@@ -4,7 +4,10 @@ use axum_core::response::{IntoResponse, Response};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use http::{HeaderMap, Method, StatusCode, header, request::Parts};
 use matrixkv_base::types::Role;
-use matrixkv_client::{KEY_PATH, api::export::ETCD_ROWS_HEADER};
+use matrixkv_client::{
+    KEY_PATH,
+    api::export::{ETCD_ROWS_HEADER, RESTORING_HEADER},
+};
 use matrixkv_node::{
     access::{Caller, Token},
     error::Error,
@@ -25,7 +28,21 @@ pub(super) struct AuthorizedGateway(pub Gateway);
 pub(super) fn authorize(request: &Parts, gateway: &Gateway) -> Result<Gateway, ApiError> {
     let path = request.uri.path();
     let Some(permission) = required_permission(&request.method, path) else { return Ok(gateway.clone()) };
-    let gateway = gateway.for_token(extract_token(&request.headers).as_ref());
+    let token = extract_token(&request.headers);
+    let gateway = match permission {
+        RequiredPermission::Role(Role::Client) if is_restoring(&request.headers) => {
+            let administrator = gateway.for_administration(token.as_ref());
+            match administrator.caller() {
+                // Such a user may restore its own keys, but only into an open cluster.
+                Caller::User(user) if user.role != Role::Admin => gateway.for_token(token.as_ref()),
+                _ => administrator,
+            }
+        }
+        RequiredPermission::Role(Role::Client) => gateway.for_token(token.as_ref()),
+        // A backup of a closed cluster would record it as empty or half restored.
+        RequiredPermission::Backups if path != "/backups" => gateway.for_token(token.as_ref()),
+        _ => gateway.for_administration(token.as_ref()),
+    };
     match permission {
         RequiredPermission::Role(role) => gateway.caller().require_role(role)?,
         RequiredPermission::Backups => gateway.caller().require_backup_access()?,
@@ -40,6 +57,12 @@ pub(super) fn authorize(request: &Parts, gateway: &Gateway) -> Result<Gateway, A
         Some(value) if value == valid => Ok(gateway.with_etcd_access(path == "/export")?),
         Some(_) => Err(ApiError::bad_request("", format!("header {name} must be {valid}"))),
     }
+}
+
+/// Returns whether the request says that it belongs to a restore, and so may use the keys of a closed cluster.
+fn is_restoring(headers: &HeaderMap) -> bool {
+    let (name, valid) = RESTORING_HEADER;
+    headers.get(name).is_some_and(|value| value == valid)
 }
 
 /// Rejects a user who may not write any key at all. Routes whose key is in the body call this before reading the body.

@@ -18,7 +18,7 @@ use matrixkv_client::{
 };
 use matrixkv_node::{
     budget::PoolExhausted,
-    gateway::{Exporter, Gateway},
+    gateway::{AdminGateway, Exporter, Gateway},
 };
 
 use super::{
@@ -131,7 +131,7 @@ pub(super) async fn get_cluster_time(AuthorizedGateway(gateway): AuthorizedGatew
     Ok(json(StatusCode::OK, &ClusterTime { unix_ms: gateway.majority_unix_millis().await?, error: String::new() }))
 }
 
-/// Handles `POST /backups`: records a completed backup or a restore point, or prepares the cluster for a restore.
+/// Handles `POST /backups`: records a completed backup or a restore point, or begins or ends a restore.
 pub(super) async fn handle_backup_command(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let command = read_json(&gateway, body, "the body is not a command").await?;
     match command {
@@ -143,6 +143,7 @@ pub(super) async fn handle_backup_command(gateway: Exporter, body: Body) -> Resu
             ));
         }
         BackupCommand::Restore { generation } => gateway.raise_key_version_generation_above(generation).await?,
+        BackupCommand::Open {} => AdminGateway::new(Gateway::clone(&gateway))?.open_to_clients().await?,
     }
     Ok(ok_response())
 }

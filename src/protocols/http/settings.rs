@@ -17,8 +17,9 @@ use super::{
 
 /// Handles `GET /config`: lists all cluster settings with their current values.
 pub(super) async fn show(gateway: ViewerGateway) -> Result<Response, ApiError> {
-    let settings = gateway.settings().await?.describe().into_iter().map(to_api_setting).collect();
-    Ok(json(StatusCode::OK, &Settings { settings, error: String::new() }))
+    let stored = gateway.settings().await?;
+    let settings = stored.describe().into_iter().map(to_api_setting).collect();
+    Ok(json(StatusCode::OK, &Settings { settings, closed: stored.is_closed, error: String::new() }))
 }
 
 fn to_api_setting(SettingInfo { key, value, valid_values: valid, meaning }: SettingInfo) -> Setting {

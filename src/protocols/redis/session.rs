@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, atomic::Ordering};
 use bytes::Bytes;
 use matrixkv_base::{mutex::lock, planted, types::Role, wire::parse_integer};
 use matrixkv_node::{
-    access::{Caller, Token},
+    access::{Caller, Token, closed_cluster_error},
     budget::{PoolExhausted, Reservation},
     error::Error,
     gateway::Gateway,
@@ -526,6 +526,7 @@ impl Session {
             Caller::Anonymous if user.is_some_and(|user| user == "default") => {}
             Caller::Anonymous => return Err(self.reject_login("there is no user but default")),
             Caller::NotReady(_) => return Err(Reply::Error("LOADING this node is starting".into())),
+            Caller::ClusterClosed => return Err(Reply::Error(format!("LOADING {}", closed_cluster_error()))),
             Caller::Unauthenticated(reason) => return Err(self.reject_login(reason)),
         }
         Ok(Reply::OK)

@@ -11,7 +11,7 @@ use matrixkv_base::{mutex::lock, types::User};
 use matrixkv_client::api::keyspaces::Keyspace;
 use matrixkv_etcd::{ConnectedClient, Permit, ResultFuture, Status};
 use matrixkv_node::{
-    access::{Caller, Token},
+    access::{Caller, Token, closed_cluster_error},
     gateway::{Gateway, UserSyncResult},
 };
 
@@ -106,6 +106,7 @@ impl ConnectedClient for EtcdPortClient {
                     Ok(Box::new(EtcdCaller::new(gateway)) as Box<dyn matrixkv_etcd::Caller>)
                 }
                 Caller::NotReady(reason) => Err(Status::unavailable(format_args!("this node is starting: {reason}"))),
+                Caller::ClusterClosed => Err(Status::unavailable(closed_cluster_error())),
                 Caller::Unauthenticated(_) if login.is_some() => {
                     gateway.on_failed_login().await;
                     Err(Status::INVALID_TOKEN)

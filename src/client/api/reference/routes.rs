@@ -618,7 +618,7 @@ fn add_backup_routes(api: &mut OpenApiBuilder) {
     .takes_json_body(RowsRequest { cut, keys: vec!["greeting".into()], range: None, bytes: None })
     .responds_json::<Page>(200, "A page.")
     .responds_json::<Written>(404, "Some nodes run a build without this route.");
-    api.route("POST /backups", "noteBackup", "Notes the time of a backup or a point, or prepares a restore.")
+    api.route("POST /backups", "noteBackup", "Notes the time of a backup or a point, or begins or ends a restore.")
         .takes_json_body(BackupCommand::Done {})
         .with_admin_command_responses("The command is done.")
         .responds_json::<Written>(404, "Some nodes run a build without this route.");

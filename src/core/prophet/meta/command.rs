@@ -77,6 +77,8 @@ pub enum Command {
     /// version, and a shard that is recovered after a quorum loss gets a generation above `first_generation`. Requires
     /// `ClusterVersion::RELEASE_0_2_0`.
     RaiseKeyVersionGeneration(u64),
+    /// Clears [`ClusterSettings::is_closed`]. Requires `ClusterVersion::RELEASE_0_2_0`.
+    OpenToClients,
 }
 
 /// The result of a command.

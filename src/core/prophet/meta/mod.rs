@@ -313,6 +313,11 @@ impl Machine for MetaMachine {
                 self.bump_policy_version();
                 Ok(Reply::Done)
             }
+            Command::OpenToClients => {
+                self.header.settings.is_closed = false;
+                self.bump_policy_version();
+                Ok(Reply::Done)
+            }
             Command::RaiseClusterVersion => {
                 self.header.version = self.next_cluster_version().unwrap_or(self.header.version);
                 Ok(Reply::Done)
