@@ -3,6 +3,9 @@
 //!
 //! A cluster that is in use keeps its users and settings. Otherwise a restore of deleted keys would let in a user that
 //! was removed since the backup.
+//!
+//! A cluster that was founded with `await-restore` is closed to clients, so it is not in use even if it has keys. The
+//! restore opens it in the end, unless any part of the backup was refused.
 
 mod groups;
 pub mod keyspaces;
@@ -19,21 +22,24 @@ use std::sync::Arc;
 use matrixkv_client::{
     Failure,
     api::{
+        Outcome,
         cluster::Prophet,
-        export::ETCD_ROWS_HEADER,
+        export::{BackupCommand, ETCD_ROWS_HEADER},
         keys::Scanned,
+        settings::Settings,
         users::{User, Users},
     },
+    http::host_of,
     parse_page,
     row_format::unescape,
     token_hash_hex,
     tool::{Request, ToolClient, parse_json_response},
 };
 use matrixkv_env::Platform;
-use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
+use matrixkv_etcd::rows::{Head, RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START, RowKeyBuilder};
 
 use self::{
-    keyspaces::{Keyspace, Keyspaces},
+    keyspaces::{InUse, Keyspace, Keyspaces},
     layout::Layout,
     load::{Present, Sums, Tries, write_pairs},
     metadata::{Administrator, RESTORER},
@@ -43,6 +49,9 @@ use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
 
 /// Places of a backup from which keys are written at once, so that several shards work.
 const READERS: usize = 4;
+
+const STAYS_CLOSED: &str = "the cluster stays closed to clients: repeat the restore with --overwrite, or accept the cluster as it \
+    is with `ctl open`";
 
 /// The options of a restore.
 pub struct RestoreOptions {
@@ -109,10 +118,18 @@ pub async fn restore(
     RestoreOptions { overwrite, tries, token }: RestoreOptions,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Result<Restored> {
-    let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
+    let tool = Arc::new(ToolClient::for_restore(env, nodes, tries.give_up));
     tool.check_reachable().await?;
     let mut admin = Administrator { tool, timeout: tries.give_up, notes: Vec::new(), refused: Vec::new() };
-    let has_keys = has_keys(&admin.tool).await?;
+    let Settings { closed: is_closed, .. } = admin.get("/config").await?;
+    let existing = ExistingKeys::of(&admin.tool).await?;
+    if let ExistingKeys::OnlyInKeyspaces(used) = &existing
+        && !overwrite
+        && !is_closed
+    {
+        return Err(keyspaces_in_use_error(used));
+    }
+    let has_keys = !matches!(existing, ExistingKeys::None);
     if has_keys && !overwrite {
         let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
                    replace those of the same keys. --prefix brings back only some keys, and --keyspace one of etcd's API";
@@ -131,8 +148,9 @@ pub async fn restore(
              add an administrator first (`ctl user add NAME --role admin`)"
         )));
     }
-    let gets_users = is_new && !has_keys || must_protect;
-    let gets_settings = is_new && !has_keys;
+    let is_in_use = has_keys && !is_closed;
+    let gets_users = is_new && !is_in_use || must_protect;
+    let gets_settings = is_new && !is_in_use;
     if backup.metadata.is_some() && !gets_settings {
         let kept = if gets_users { "settings" } else { "users and settings" };
         admin.notes.push(format!("the cluster keeps its {kept}, since it is in use"));
@@ -143,9 +161,14 @@ pub async fn restore(
     }
     if must_protect && present.is_empty() {
         admin.protect(nodes, &token).await?;
+        let nodes: Vec<_> = nodes.iter().map(|node| format!("{token}@{}", host_of(node))).collect();
+        admin.tool = Arc::new(ToolClient::for_restore(env, &nodes, tries.give_up));
     }
     let tool = admin.tool.clone();
     let written = async {
+        if is_closed && has_keys {
+            close_restored_keyspaces(&tool, backup).await?;
+        }
         // Before the users, whose clients may be waiting to sign in.
         let keyspaces = Restoring::begin(&tool, backup).await?;
         if let Some(metadata) = metadata.filter(|_| gets_users) {
@@ -169,6 +192,21 @@ pub async fn restore(
         Ok(sums)
     };
     let mut sums = written.await;
+    // Open the cluster before the restore's own user is removed, since the command may need that user's token.
+    if is_closed {
+        match &sums {
+            Ok(sums) if !sums.has_given_up && sums.refused.is_empty() && admin.refused.is_empty() => {
+                match open_to_clients(&tool).await {
+                    Ok(()) => admin.notes.push("the cluster is open to clients now".into()),
+                    Err(why) => {
+                        admin.refused.push(format!("all is restored, but the cluster may need `ctl open`: {why}"));
+                    }
+                }
+            }
+            Ok(_) => admin.refused.push(STAYS_CLOSED.into()),
+            Err(error) => sums = Err(error.with_message(format_args!("{error}; {STAYS_CLOSED}"))),
+        }
+    }
     if must_protect {
         let removed = admin.remove_restorer().await;
         admin.refused.extend(removed.err().map(|why| format!("the restore's own user is not removed: {why}")));
@@ -181,21 +219,72 @@ pub async fn restore(
     Ok(Restored { sums: sums?, notes: admin.notes, refused: admin.refused })
 }
 
-/// Whether clients of any protocol have keys in the cluster.
-async fn has_keys(tool: &ToolClient) -> Result<bool, Failure> {
-    let answer = tool
-        .send_read_with_retries(Request {
-            headers: &[ETCD_ROWS_HEADER],
-            ..Request::get("/scan?limit=1&consistent=false")
-        })
-        .await?;
-    let is_empty =
-        parse_json_response::<Scanned>(&answer).map_err(|error| Failure::Invalid(error.to_string()))?.rows.is_empty();
-    let first = parse_page(&answer.body).and_then(|page| page.rows.into_iter().next());
-    if first.is_some_and(|(key, value)| key == RESERVED_RANGE_START && value == RESERVED_RANGE_MARKER_VALUE) {
-        return Ok(!Keyspaces::of(tool).list().await?.iter().all(Keyspace::is_free));
+/// The keys that a cluster has before the restore.
+enum ExistingKeys {
+    None,
+    /// Only these keyspaces of etcd's API have been written.
+    OnlyInKeyspaces(Vec<Keyspace>),
+    /// The cluster has ordinary keys.
+    Ordinary,
+}
+
+impl ExistingKeys {
+    async fn of(tool: &ToolClient) -> Result<ExistingKeys, Failure> {
+        let request = Request { headers: &[ETCD_ROWS_HEADER], ..Request::get("/scan?limit=1&consistent=false") };
+        let answer = tool.send_read_with_retries(request).await?;
+        let scanned = parse_json_response::<Scanned>(&answer).map_err(|error| Failure::Invalid(error.to_string()))?;
+        let first = parse_page(&answer.body).and_then(|page| page.rows.into_iter().next());
+        if first.is_some_and(|(key, value)| key == RESERVED_RANGE_START && value == RESERVED_RANGE_MARKER_VALUE) {
+            let mut used = Keyspaces::of(tool).list().await?;
+            used.retain(|keyspace| !keyspace.is_free());
+            return Ok(if used.is_empty() { ExistingKeys::None } else { ExistingKeys::OnlyInKeyspaces(used) });
+        }
+        Ok(if scanned.rows.is_empty() { ExistingKeys::None } else { ExistingKeys::Ordinary })
     }
-    Ok(!is_empty)
+}
+
+/// Returns the refusal of a cluster that is empty except for the keyspaces `used`.
+fn keyspaces_in_use_error(used: &[Keyspace]) -> Error {
+    let titles: Vec<_> = used.iter().map(Keyspace::title).collect();
+    let commands: Vec<_> = titles.iter().map(|title| format!("`ctl etcd delete {title} --yes`")).collect();
+    Error::refused(format_args!(
+        "the cluster has keys in the etcd keyspace {}, perhaps from a client that still runs. If they are not needed, \
+         stop that client, run {}, and restore again. Or start a new cluster with --await-restore, which keeps clients \
+         out until it is restored. --keyspace NAME --overwrite replaces only one keyspace",
+        titles.join(" and "),
+        commands.join(" and ")
+    ))
+}
+
+/// Closes and empties the keyspaces of `backup` that an earlier attempt has completed, which would otherwise be refused
+/// as in use. The cluster must be closed, which proves that no client has written to them.
+async fn close_restored_keyspaces(tool: &ToolClient, backup: &Backup) -> Result<()> {
+    if !backup.has_keyspaces() {
+        return Ok(());
+    }
+    let keyspaces = Keyspaces::of(tool);
+    for keyspace in keyspaces.list().await?.iter().filter(|keyspace| !keyspace.is_free()) {
+        let head_key = RowKeyBuilder::for_keyspace(&keyspace.name).head_row_key();
+        let mut rows = Rows::new(backup, &head_key);
+        while rows.next_if(|key| *key < *head_key)?.is_some() {}
+        let Some((_, head)) = rows.next_if(|key| *key == *head_key)? else { continue };
+        // The restore refills only a keyspace that was open and in use when it was copied.
+        let head = Head::decode_row(Some(&head.value.into()));
+        if head.is_ok_and(|head| !head.is_closed && !head.is_open_and_never_written()) {
+            keyspaces.take(&keyspace.name, InUse::Replace).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Opens a cluster that was founded with `await-restore`.
+async fn open_to_clients(tool: &ToolClient) -> Result<()> {
+    let body = serde_json::to_vec(&BackupCommand::Open {}).expect("a command is JSON");
+    // A repeated or late copy changes nothing, so this command is retried like a read.
+    let answer =
+        tool.send_read_with_retries(Request { method: "POST", body: &body, ..Request::get("/backups") }).await?;
+    parse_json_response::<Outcome>(&answer)?;
+    Ok(())
 }
 
 /// A key that is refused for good costs no other key. If the cluster does not serve, the later batches are not tried.
