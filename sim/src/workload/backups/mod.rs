@@ -1,6 +1,7 @@
 //! Checks that a backup contains every write acknowledged before it started, and that a cluster restored from it equals
 //! it.
 
+mod closed;
 mod content;
 mod copy;
 mod restore;

@@ -14,6 +14,7 @@ use matrixkv_backup::{Backup, Moments, RestoreOptions, Selection, Tries, back_up
 use serde_json::{Value, json};
 
 use super::{
+    closed,
     content::{Content, Rows, compare, keyspace_rows, name},
     copy::{BACKUP_DIRS, BACKUP_PACE, BACKUP_PREFIX, BackedUp, Source},
     storage::SimStorage,
@@ -77,6 +78,7 @@ pub(super) async fn require_equal_restore(first: &World, backed_up: BackedUp) {
     let unused_from = (losses + 2) << GENERATION_BIT;
     // Let time pass between the loss of the cluster and the restore, so that some TTLs expire.
     first.sleep(rng.duration(Duration::ZERO, Duration::from_secs(60))).await;
+    let is_closed = closed::is_drawn(first.knobs().seed);
     let story = async |world: World| {
         let all = second::all(&world);
         if nodes == 3 {
@@ -85,6 +87,7 @@ pub(super) async fn require_equal_restore(first: &World, backed_up: BackedUp) {
         for &node in &all {
             // Lower the value size limit so that the backup's longest value is exactly at it.
             world.configure(node, move |options| {
+                options.config.await_restore = is_closed;
                 let limits = &mut options.config.limits;
                 limits.body_bytes_max -= limits.value_bytes_max - longest;
                 limits.value_bytes_max = longest;
@@ -120,7 +123,9 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     let (first, last) = (world.http_address(0), world.http_address(nodes - 1));
     let deadline = env.now() + TIMEOUT;
     // With `peers`, a node serves reads before it accepts writes, so wait for `/ready` too.
-    for (node, path) in [(&first, "/ready"), (&first, "/get?key=a"), (&last, "/ready"), (&last, "/get?key=a")] {
+    let is_closed = closed::is_configured(&world);
+    let read = if is_closed { "/config" } else { "/get?key=a" };
+    for (node, path) in [(&first, "/ready"), (&first, read), (&last, "/ready"), (&last, read)] {
         while request(env, node, "GET", path, "").await.is_err() && env.now() < deadline {
             env.sleep(POLL_INTERVAL).await;
         }
@@ -154,9 +159,11 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
         }
     }
     let options = RestoreOptions { overwrite: false, tries: TRIES, token: "the-token-of-the-restore".into() };
-    let restoring = pin!(restore(env, &owner, &backup, options, || {}));
+    let progress = closed::Progress::default();
+    let restoring = restore(env, &owner, &backup, options, progress.on_key());
+    let restoring = pin!(closed::beside_client(&world, env, &progress, restoring));
     let restored = match select(restoring, pin!(reads_without_token(env, &last, saved))).await {
-        Either::Left((restored, _)) => restored.map_err(|why| format!("the restore fails: {why}"))?,
+        Either::Left((restored, _)) => restored?.map_err(|why| format!("the restore fails: {why}"))?,
         Either::Right(_) => return Err("a stranger reads keys of a protected cluster during the restore".into()),
     };
     if let Some(why) = restored.refused.iter().chain(&restored.sums.refused).next() {
@@ -165,6 +172,7 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
 
     // The first cluster's clients must be able to keep using their token.
     let reader = if saved.users().is_empty() { owner[0].clone() } else { with_token(&last) };
+    closed::require_service(&world, env, if saved.users().is_empty() { OWNER } else { login::TOKEN }).await?;
     let rows =
         undo::read_rows(env, &reader).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
     let mut found =
