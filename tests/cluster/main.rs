@@ -20,6 +20,7 @@ mod browsers;
 mod bulk;
 mod certificates;
 mod chores;
+mod closed;
 mod conditions;
 mod configured;
 mod ctl;
