@@ -12,7 +12,7 @@ x-node: &node
   # A node that cannot go on ends with a status other than 0, and says why in its log.
   restart: on-failure
   # Each is passed on if it is set, for example in the file .env.
-  environment: [MATRIXKV_HOLD_UPGRADE, MATRIXKV_SECURITY_TRUSTED_NETWORKS, MATRIXKV_SECURITY_HOST_NAMES]
+  environment: [MATRIXKV_HOLD_UPGRADE, MATRIXKV_AWAIT_RESTORE, MATRIXKV_SECURITY_TRUSTED_NETWORKS, MATRIXKV_SECURITY_HOST_NAMES]
   healthcheck:
     test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health", "--ready", "--strict"]
     interval: 5s

@@ -27,6 +27,7 @@ x-cluster: &cluster
   MATRIXKV_LIMITS_MEMORY_MAX: 1GB
   # Each is passed on if it is set, for example in the file .env.
   MATRIXKV_HOLD_UPGRADE:
+  MATRIXKV_AWAIT_RESTORE:
   MATRIXKV_SECURITY_TRUSTED_NETWORKS:
   MATRIXKV_SECURITY_HOST_NAMES:
 
