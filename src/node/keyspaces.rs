@@ -4,7 +4,7 @@
 
 use futures_util::future::BoxFuture;
 use matrixkv_base::wire::Program;
-use matrixkv_client::api::keyspaces::Keyspace;
+use matrixkv_client::api::keyspaces::{Keyspace, KeyspacePage, KeyspaceRead, KeyspaceWrite, KeyspaceWritten};
 
 use crate::error::Error;
 
@@ -15,6 +15,12 @@ pub trait Keyspaces: Send + Sync {
 
     /// Returns the statistics of the keyspaces as far as this node knows them, without querying other nodes.
     fn local_stats(&self) -> Vec<Keyspace>;
+
+    /// Reads a page of a keyspace's keys for an administrator.
+    fn read(&self, request: KeyspaceRead) -> BoxFuture<'_, Result<KeyspacePage, Error>>;
+
+    /// Puts and deletes keys of a keyspace for an administrator. Requires cluster version 18.
+    fn write(&self, request: KeyspaceWrite) -> BoxFuture<'_, Result<KeyspaceWritten, Error>>;
 
     /// Waits until the etcd keyspaces have been repaired after a restore of the cluster from volume snapshots. An admin
     /// tool must not write to a keyspace before then, or the repair would mistake the tool's rows for restored ones.

@@ -246,6 +246,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::DeleteRowsOfSkippedSplit => (ANY, &[Story("a_skipped_split_keeps_the_last_copy")]),
         Bug::RecoveryIgnoresLaggingFollower => (ANY, &[Story("a_follower_that_has_missed_a_split_reports_its_rows")]),
         Bug::ReserveEtcdRangeWithoutLock => (&[Durable], &[Scenario("etcd::plain_writes_race_with_the_reservation")]),
+        Bug::GuardedWriteIgnoresLog => {
+            (&[Transactions, Backup], &[Scenario("etcd::a_prefix_is_restored_while_clients_write")])
+        }
         Bug::EtcdConfirmAfterTakeover => (&[Keys], &[EtcdLayer]),
         Bug::RestoreRepeatsVersions => (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")]),
         Bug::AdmitAnyNode => (&[Access], &[Scenario("prophet::nodes_join_around_the_first_user")]),

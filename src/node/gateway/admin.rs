@@ -8,9 +8,10 @@ use matrixkv_base::{
     types::{Role, StoreId},
     wire::{AdminRequest, DiskReport, DiskRequest, Op, ProphetRequest, StoreInfo},
 };
+use matrixkv_client::api::keyspaces::{KeyspacePage, KeyspaceRead, KeyspaceWrite, KeyspaceWritten};
 
 use super::{Gateway, viewer::ViewerGateway};
-use crate::{coordinator::verify::ReplicaVerifier, error::Error};
+use crate::{Keyspaces, coordinator::verify::ReplicaVerifier, error::Error};
 
 /// A gateway whose caller has the admin role, and so may change the cluster.
 pub struct AdminGateway(ViewerGateway);
@@ -122,6 +123,26 @@ impl AdminGateway {
         let description = "finish the upgrade";
         self.audit_repeated_command(&description, description);
         self.status.upgrade_hold.finish_upgrade();
+    }
+
+    /// Reads a page of the keys of an etcd keyspace.
+    pub async fn read_keyspace(&self, request: KeyspaceRead) -> Result<KeyspacePage, Error> {
+        self.etcd_layer()?.read(request).await
+    }
+
+    /// Puts and deletes keys of an etcd keyspace, unless clients have written them since the request's revision.
+    pub async fn write_keyspace(&self, request: KeyspaceWrite) -> Result<KeyspaceWritten, Error> {
+        let layer = self.etcd_layer()?;
+        let description = format!("restore keys of the etcd keyspace {:?}", request.keyspace);
+        self.audit_repeated_command(&description, &description);
+        layer.write(request).await
+    }
+
+    /// Returns the etcd layer. Fails until this node serves keys, and so knows the cluster version.
+    fn etcd_layer(&self) -> Result<&dyn Keyspaces, Error> {
+        self.router.require_registered()?;
+        self.router.require_serving()?;
+        self.router.keyspaces().ok_or_else(|| Error::invalid("this node has no etcd layer"))
     }
 
     /// Makes all stores verify their data or, with `deletes_lost`, delete the keys whose values are lost. Returns each

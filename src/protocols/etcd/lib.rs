@@ -45,7 +45,9 @@ mod mvcc;
 mod watch;
 mod write;
 
-pub use api::{Caller, ConnectedClient, Connection, EtcdLayer, KeyspaceReport, KeyspaceSizes, client};
+pub use api::{
+    Caller, ConnectedClient, Connection, EtcdLayer, KeyChange, KeyspacePage, KeyspaceReport, KeyspaceSizes, client,
+};
 pub use format::{
     Code, Error, ErrorCause, Status, fence_off_log_appliers,
     grpc::{Socket, Spawner},

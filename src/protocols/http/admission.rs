@@ -25,7 +25,7 @@ pub(super) async fn call_with_limits<F: Future<Output = Response>>(
     call: impl FnOnce(Request) -> F,
 ) -> Response {
     let response = match request.uri().path() {
-        "/scan" | "/export" => serve_with_page_permit(gateway, call(request)).await,
+        "/scan" | "/export" | "/keyspaces/read" => serve_with_page_permit(gateway, call(request)).await,
         "/ui/events" => {
             return serve_with_console_permit(&gateway.resource_pools.console_stream_permits, call(request)).await;
         }

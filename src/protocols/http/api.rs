@@ -19,7 +19,7 @@ use super::{
     batch, consistent_snapshots, console,
     error::ApiError,
     event_source::{self, EventSource},
-    export, export_changes, json_keys, kv, monitor, operate, parse, ranges, recovery,
+    export, export_changes, json_keys, keyspaces, kv, monitor, operate, parse, ranges, recovery,
     request::ignored_params,
     responses::{
         add_route_hint, encoded_json_response, error_response, failure_response, json, key_read_error, wants_route_hint,
@@ -93,6 +93,8 @@ static ROUTES: &[(&str, Route)] = &[
     route!(MethodCheckedFirst "/verify": GET verify::get_verification_progress(ViewerGateway), POST verify::start_verification(AdminGateway, Body)),
     route!(MethodCheckedFirst "/upgrade": GET upgrade::get_upgrade_status(ViewerGateway), POST upgrade::finish(AdminGateway, Body)),
     route!(MethodCheckedFirst "/keyspaces": GET list_keyspaces(ViewerGateway)),
+    route!(MethodCheckedFirst "/keyspaces/read": POST keyspaces::read(AdminGateway, Body)),
+    route!(MethodCheckedFirst "/keyspaces/write": POST keyspaces::write(AdminGateway, Body)),
     route!(MethodCheckedFirst "/top": GET top::get_usage_report(AdminGateway)),
     route!(MethodCheckedFirst "/timeline": GET timeline::get_timeline(ViewerGateway)),
     route!(MethodCheckedFirst "/shards": GET list_shards(ViewerGateway, Uri)),

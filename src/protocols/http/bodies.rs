@@ -105,7 +105,8 @@ pub(super) async fn read_json_with_keys<T: DeserializeOwned>(
     read_json_limited(gateway, body, ADMIN_COMMAND_BYTES_MAX + 10 * gateway.limits.key_bytes_max, error_prefix).await
 }
 
-async fn read_json_limited<T: DeserializeOwned>(
+/// Reads and parses a JSON body of at most `max` bytes.
+pub(super) async fn read_json_limited<T: DeserializeOwned>(
     gateway: &Gateway,
     body: Body,
     max: usize,

@@ -49,6 +49,7 @@ mod export;
 mod export_changes;
 mod json_builder;
 mod json_keys;
+mod keyspaces;
 mod kv;
 mod monitor;
 mod operate;

@@ -22,7 +22,7 @@ use crate::{
 /// Endpoints with the permission that each needs. Each `POST` is sent without a body, so it changes nothing even for
 /// an administrator. The key of `/set` and `/import` is in the body, which is read only for a user who may write
 /// some key.
-const ROUTES: [(&str, &str, Permission); 32] = [
+const ROUTES: [(&str, &str, Permission); 34] = [
     ("GET", "/status", Permission::Role(Role::Viewer)),
     ("GET", "/shards?local=true", Permission::Role(Role::Viewer)),
     ("GET", "/stores", Permission::Role(Role::Viewer)),
@@ -51,6 +51,8 @@ const ROUTES: [(&str, &str, Permission); 32] = [
     ("POST", "/prophet", Permission::Role(Role::Admin)),
     ("POST", "/split", Permission::Role(Role::Admin)),
     ("POST", "/presplit", Permission::Role(Role::Admin)),
+    ("POST", "/keyspaces/read", Permission::Role(Role::Admin)),
+    ("POST", "/keyspaces/write", Permission::Role(Role::Admin)),
     ("POST", "/batch", Permission::Role(Role::Client)),
     ("POST", "/merge", Permission::Role(Role::Admin)),
     ("POST", "/set", Permission::WriteSome),

@@ -12,7 +12,7 @@ use crate::api::{
         RevisionsRequest, RowsRequest,
     },
     keys::{Border, Cut, DeleteRange, Key, Pair, Read, Scanned, Written},
-    keyspaces::Keyspaces,
+    keyspaces::{Base64, KeyspaceChange, KeyspacePage, KeyspaceRead, KeyspaceWrite, KeyspaceWritten, Keyspaces},
     operators::{Admin, Explained, Operators},
     recovery::{Lost, Recovery},
     restored::{ConfirmRestore, Restored},
@@ -618,6 +618,30 @@ fn add_backup_routes(api: &mut OpenApiBuilder) {
     .takes_json_body(RowsRequest { cut, keys: vec!["greeting".into()], range: None, bytes: None })
     .responds_json::<Page>(200, "A page.")
     .responds_json::<Written>(404, "Some nodes run a build without this route.");
+    let key = Base64("greeting".into());
+    let keyspace = String::from("default");
+    api.route("POST /keyspaces/read", "readKeyspace", "Reads keys of a keyspace of etcd's API, for a restore.")
+        .requires_role(Role::Admin)
+        .takes_json_body(KeyspaceRead {
+            keyspace: keyspace.clone(),
+            start: key.clone(),
+            end: Base64::default(),
+            leases: vec![],
+        })
+        .responds_json::<KeyspacePage>(200, "A page.")
+        .responds_json::<Written>(404, "The node runs a build without this route.");
+    let changes = vec![KeyspaceChange { key, value: Some(Base64("hello".into())), lease: 0 }];
+    api.route(
+        "POST /keyspaces/write",
+        "writeKeyspace",
+        "Puts and deletes keys of a keyspace of etcd's API, for a restore.",
+    )
+    .with_description("No key changes that was written after the given revision, so the request can be repeated.")
+    .requires_role(Role::Admin)
+    .takes_json_body(KeyspaceWrite { keyspace, generation: 0, revision: 1, changes })
+    .responds_json::<KeyspaceWritten>(200, "The outcome.")
+    .responds_json::<Written>(404, "Some nodes run a build without this route.")
+    .with_error_statuses(&[504]);
     api.route("POST /backups", "noteBackup", "Notes the time of a backup or a point, or begins or ends a restore.")
         .takes_json_body(BackupCommand::Done {})
         .with_admin_command_responses("The command is done.")

@@ -137,15 +137,28 @@ impl EtcdLayer {
 
     /// Opens a session for `caller` in its keyspace. The first session in a cluster reserves the layer's key range.
     pub(crate) async fn open_session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
-        let mut keyspace = self.keyspace(caller.keyspace());
+        let keyspace = self.open_keyspace(caller.keyspace()).await?;
+        Ok(Session { caller, keyspace, memory_wait_timeout: self.shared_resources.limits.request_timeout })
+    }
+
+    /// Prepares the keyspace of the user `name` for reads and writes.
+    pub(super) async fn open_keyspace(&self, name: &str) -> Result<Arc<Keyspace>, Status> {
+        let mut keyspace = self.keyspace(name);
         if keyspace.cache().cached_head().is_none() || !keyspace.is_refresh_task_started() {
             self.shared_resources.host.reserve_etcd_key_range().await?;
         }
         if keyspace.cache().may_be_replaced_by_default() {
-            keyspace = Box::pin(self.choose_keyspace_for_user(keyspace)).await?;
+            keyspace = Box::pin(self.resolve_keyspace(name)).await?;
         }
         keyspace.start_refresh_task();
-        Ok(Session { caller, keyspace, memory_wait_timeout: self.shared_resources.limits.request_timeout })
+        Ok(keyspace)
+    }
+
+    /// Returns the keyspace of the user `name`, which is the default keyspace if the user has inherited that. The
+    /// layer's key range must be reserved.
+    pub(super) async fn resolve_keyspace(&self, name: &str) -> Result<Arc<Keyspace>, Status> {
+        let own = self.keyspace(name);
+        if own.cache().may_be_replaced_by_default() { self.choose_keyspace_for_user(own).await } else { Ok(own) }
     }
 
     /// Keeps the lease timers of all keyspaces running, because leases must expire even if no client connects. While

@@ -1,6 +1,7 @@
 //! The client-facing side of the etcd layer: gRPC and the JSON gateway, authentication and permissions, and a small
 //! client. Errors are converted to a [`crate::Status`] only here.
 
+mod admin;
 mod backlog;
 pub mod client;
 mod election;
@@ -29,6 +30,7 @@ mod validate;
 mod watch;
 
 pub use self::{
+    admin::{KeyChange, KeyspacePage},
     layer::EtcdLayer,
     meter::KeyspaceSizes,
     peer::{Caller, ConnectedClient},

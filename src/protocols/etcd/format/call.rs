@@ -21,7 +21,7 @@ pub(crate) struct Call {
     /// The caller's remaining timeout, in milliseconds. No write starts after it has expired.
     #[prost(uint64, tag = 2)]
     pub timeout: u64,
-    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17")]
+    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18")]
     pub command: Option<Command>,
 }
 
@@ -69,6 +69,23 @@ pub(crate) enum Command {
     /// [`matrixkv_base::types::ClusterVersion::RELEASE_0_2_0`].
     #[prost(message, tag = 17)]
     RevokeLeaseWithinPrefixes(LimitedRevoke),
+    /// Requires [`matrixkv_base::types::ClusterVersion::RELEASE_0_2_0`].
+    #[prost(message, tag = 18)]
+    GuardedWrite(GuardedWrite),
+}
+
+/// Puts and deletions that an admin tool has derived from a read at `revision`. Each one is skipped if its key was
+/// written after that revision. The command fails as compacted if the log no longer shows which keys those are.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct GuardedWrite {
+    /// The [`Head::generation`] to which `revision` belongs.
+    #[prost(uint64, tag = 1)]
+    pub generation: u64,
+    #[prost(int64, tag = 2)]
+    pub revision: i64,
+    /// A transaction without compares, whose operations each put or delete a different single key.
+    #[prost(message, required, tag = 3)]
+    pub txn: TxnRequest,
 }
 
 /// A request to revoke a lease, which fails if any attached key lies outside all of the prefixes.
@@ -102,7 +119,9 @@ impl Command {
     /// Returns whether the command can only delete keys, so that it stores nothing but their deletion events.
     pub fn only_deletes(&self) -> bool {
         match self {
-            Command::Txn(txn) => !txn.any_op(|op| matches!(op, Op::Put(_))),
+            Command::Txn(txn) | Command::GuardedWrite(GuardedWrite { txn, .. }) => {
+                !txn.any_op(|op| matches!(op, Op::Put(_)))
+            }
             command => matches!(command, Command::RevokeLease(_) | Command::RevokeLeaseWithinPrefixes(_)),
         }
     }
@@ -116,6 +135,7 @@ impl Command {
                 | Command::RevokeLease(_)
                 | Command::RevokeLeaseWithinPrefixes(_)
                 | Command::ForwardedWrites(_)
+                | Command::GuardedWrite(_)
         )
     }
 }
@@ -141,6 +161,7 @@ pub(crate) struct Reply {
     pub ttl: i64,
     #[prost(int64, tag = 7)]
     pub granted_ttl: i64,
+    /// The keys of a lease, or the keys that a [`Command::GuardedWrite`] has skipped.
     #[prost(bytes = "bytes", repeated, tag = 8)]
     pub keys: Vec<Bytes>,
     #[prost(message, optional, boxed, tag = 9)]

@@ -28,6 +28,7 @@ pub(crate) use self::{
     draft::UncommittedKeyspace,
     keyspace_cache::KeyspaceCache,
     leased::LeasedKeys,
+    page::PageReadMode,
     prefetch::prefetch,
     shared::ResourcesSharedByKeyspaces,
     subscriptions::{EventListener, Subscription},

@@ -7,6 +7,7 @@ mod commit;
 mod fence;
 pub mod follower;
 pub mod forward;
+mod guarded;
 pub mod handover;
 mod jobs;
 mod leases;

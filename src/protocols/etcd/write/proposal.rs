@@ -9,6 +9,7 @@ use bytes::Bytes;
 use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 
 use super::{
+    guarded,
     jobs::SequencerJob,
     leases::{LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN},
     writer::KeyspaceWriter,
@@ -16,7 +17,7 @@ use super::{
 use crate::{
     format::{
         Error, ErrorCause,
-        call::{Command, LimitedRevoke, Reply},
+        call::{Command, GuardedWrite, LimitedRevoke, Reply},
         proto::{LeaseGrantRequest, LeaseTimeToLiveRequest, Op},
         rows::Head,
     },
@@ -62,7 +63,9 @@ impl<'a> CommitProposal<'a> {
         let mut keys = BTreeSet::new();
         let mut results = Vec::new();
         for job in batch {
-            if let Command::Txn(txn) | Command::Put(txn) = &job.command {
+            if let Command::Txn(txn) | Command::Put(txn) | Command::GuardedWrite(GuardedWrite { txn, .. }) =
+                &job.command
+            {
                 txn.collect_keys(&mut keys);
             }
         }
@@ -70,8 +73,12 @@ impl<'a> CommitProposal<'a> {
         let _ = self.uncommitted_keyspace.prefetch(keys).await;
         for job in batch {
             // A read at an explicit revision sees only committed data, and would miss the uncommitted changes of
-            // earlier jobs in the same commit. It must therefore be the first job of its commit.
-            let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.has_explicit_revision());
+            // earlier jobs in the same commit. It must therefore be the first job of its commit. So must a guarded
+            // write, which reads the log.
+            let must_be_first = match &job.command {
+                Command::Txn(txn) => txn.has_explicit_revision(),
+                command => matches!(command, Command::GuardedWrite(_)),
+            };
             if self.uncommitted_keyspace.is_full()
                 || must_be_first && (!results.is_empty() || self.uncommitted_keyspace.has_completed_revisions())
             {
@@ -120,6 +127,10 @@ impl<'a> CommitProposal<'a> {
             Command::Txn(request) | Command::Put(request) => {
                 let has_lease = |id| lease_ttl_after_changes(id, self.writer, &self.lease_changes).is_some();
                 reply.txn = Some(txn::run(&mut self.uncommitted_keyspace, request, &has_lease).await?);
+            }
+            Command::GuardedWrite(write) => {
+                let has_lease = |id| lease_ttl_after_changes(id, self.writer, &self.lease_changes).is_some();
+                reply.keys = Box::pin(guarded::run(&mut self.uncommitted_keyspace, write, &has_lease)).await?;
             }
             Command::Compact(revision) if *revision <= self.compacted_revision => {
                 return Err(ErrorCause::Compacted.into());
