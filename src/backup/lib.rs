@@ -44,13 +44,15 @@ pub use files::{
 };
 pub use restore::{
     RestoreOptions, Restored,
+    keyspace_keys::RestoredKeys,
     keyspaces::{Closed, Keyspace, Keyspaces},
     load::{Sums, Tries, load},
     locks_out,
     rescued::Rescued,
     restore,
+    saved_keyspace::SavedKeyspace,
     target_clock::TargetClock,
-    undo::{Preview, Selection},
+    undo::{Mode, Preview, Selection},
     whole_keyspaces::restore_keyspaces,
 };
 pub use storage::{

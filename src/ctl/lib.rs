@@ -67,6 +67,7 @@ mod progress;
 mod ranges;
 mod recover;
 mod restore;
+mod restore_keyspace;
 mod restore_time;
 mod restored;
 mod rows;

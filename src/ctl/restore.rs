@@ -4,20 +4,20 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use clap::{ArgGroup, Args};
 use matrixkv_backup::{
-    self as backup, Backup, Error, ErrorKind, Formats, Identities, Preview, RestoreOptions, Restored, Result,
+    self as backup, Backup, Error, ErrorKind, Formats, Identities, Mode, Preview, RestoreOptions, Restored, Result,
     ScratchStorage, Selection,
     series::{self, RestoreTarget, RestoreTime},
 };
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::{api::cluster::Prophet, tool::ToolClient};
 use matrixkv_env::Platform;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     CommandStatus,
     backup::{repository, resolve},
     backup_output::BackupOutput,
-    load, progress,
+    load, progress, restore_keyspace,
     restore_time::parse_restore_time,
     retry_options, usage_error,
     user::new_token,
@@ -31,6 +31,9 @@ const LOCKED_OUT: &str = "the restore brings back the backup's users, and none o
     stop working. To keep access, run `ctl user add NAME --role admin` before the restore, and use that user's token. \
     Afterwards only a token from the time of the backup helps, or \"If all administrator tokens are lost\" in \
     docs/security.md";
+
+/// The note that precedes a restore of selected keys.
+pub(super) const OLD_VALUES: &str = "the keys come back with their old values, also those that were deleted on purpose";
 
 /// The options of `restore`.
 #[derive(Debug, Default, Args)]
@@ -60,9 +63,13 @@ pub struct RestoreArgs {
     /// Write the keys with NEW in place of PREFIX, or with NEW in front of the keys of a range
     #[arg(long, value_name = "NEW", requires = "selection")]
     pub(super) to_prefix: Option<String>,
+    /// Make the selected keys exactly as in the backup: like --overwrite, and also delete those that the backup lacks
+    #[arg(long, requires = "selection", conflicts_with = "to_prefix")]
+    pub(super) rewind: bool,
     /// Restore only this keyspace of etcd's API, as `etcd list` names it; can be repeated. With --overwrite the
-    /// keyspace may be in use, and loses its present keys
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["selection", "dry_run"])]
+    /// keyspace may be in use, and loses its present keys. With --prefix, --start or --end, only those of its keys are
+    /// restored, and its clients may keep running
+    #[arg(long, value_name = "NAME")]
     pub(super) keyspace: Vec<String>,
     /// Give each key the TTL that it had left in the backup. Without it, the time since then is subtracted, and keys
     /// whose TTL has ended are skipped
@@ -83,6 +90,14 @@ pub struct RestoreArgs {
 }
 
 impl RestoreArgs {
+    pub(super) fn mode(&self) -> Mode {
+        match (self.rewind, self.overwrite) {
+            (true, _) => Mode::Rewind,
+            (false, true) => Mode::Overwrite,
+            (false, false) => Mode::AddMissing,
+        }
+    }
+
     /// The selected keys; `None` for a whole restore.
     fn selection(&self) -> Result<Option<Selection>, &'static str> {
         // A variable that is not set must not widen the selection, or put the keys into another place.
@@ -112,6 +127,9 @@ pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreA
         Ok(selection) => selection,
         Err(why) => return usage_error(why),
     };
+    if selection.is_some() && args.keyspace.len() > 1 {
+        return usage_error("--prefix, --start and --end select the keys of one keyspace; give --keyspace only once");
+    }
     if args.at.is_some() && args.dirs.len() > 1 {
         return usage_error("--at takes one folder or URL: the one that `backup --follow` was given");
     }
@@ -138,19 +156,16 @@ pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreA
         }
         backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
         if !args.keyspace.is_empty() {
-            let tries = retry_options(args.in_flight, args.give_up);
-            let outcomes =
-                backup::restore_keyspaces(env, nodes, &backup, &args.keyspace, args.overwrite, tries).await?;
-            return Ok(load::print_keyspace_load_outcomes(outcomes));
+            return restore_keyspace::restore(env, nodes, &backup, selection, &args).await;
         }
         let keys = selection.as_ref().map_or(Ok(backup.keys()), |selection| selection.count(&backup))?;
-        if backup.has_keyspaces() && (selection.is_some() || args.dry_run) {
+        if backup.has_keyspaces() && selection.is_some() {
             eprintln!(
                 "matrixkv: the keyspaces of etcd's API are left out; only a whole restore or --keyspace brings them back"
             );
         }
         if selection.is_some() && keys > 0 {
-            eprintln!("matrixkv: the keys come back with their old values, also those that were deleted on purpose");
+            eprintln!("matrixkv: {OLD_VALUES}");
         }
         if selection.is_none()
             && backup::locks_out(env, nodes, &backup, retry_options(args.in_flight, args.give_up)).await
@@ -159,7 +174,7 @@ pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreA
         }
         let restore = Restore { env, nodes, backup, keys, args };
         match selection {
-            Some(_) if keys == 0 => {
+            Some(_) if keys == 0 && !restore.args.rewind => {
                 eprintln!("matrixkv: none of the {} keys of the backup is selected", restore.backup.keys());
                 Ok(CommandStatus::NotFound)
             }
@@ -177,6 +192,11 @@ async fn cluster_behind(env: &Platform, nodes: &[String], give_up: Duration) -> 
     let tool = ToolClient::new(env, nodes, give_up);
     tool.check_reachable().await?;
     Ok(tool.get::<Prophet>("/prophet").await?.cluster_id)
+}
+
+/// Returns the JSON output of a dry run for so many selected `keys` of the backup.
+pub(super) fn preview_json(keys: usize, Preview { missing, different, equal, ended, extra }: Preview) -> Value {
+    json!({ "keys": keys, "missing": missing, "different": different, "equal": equal, "ended": ended, "extra": extra })
 }
 
 struct Restore<'a> {
@@ -209,8 +229,7 @@ impl Restore<'_> {
         let bar = progress::new_progress_bar(*keys, "restoring");
         let began = env.now();
         let tries = retry_options(args.in_flight, args.give_up);
-        let sums =
-            selection.restore(env, nodes, backup, args.overwrite, tries, progress::progress_callback(&bar)).await;
+        let sums = selection.restore(env, nodes, backup, args.mode(), tries, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         let sums = sums?;
         if sums.kept > 0 {
@@ -219,26 +238,41 @@ impl Restore<'_> {
                 sums.kept
             );
         }
-        Ok(load::print_load_summary(&sums, keys - sums.kept as usize, env.now().since(began)))
+        let status = load::print_load_summary(&sums, keys - sums.kept as usize, env.now().since(began));
+        if args.rewind && sums.refused.is_empty() {
+            print_line!("{} keys are deleted, since the backup lacks them", sums.deleted);
+        } else if args.rewind {
+            eprintln!("matrixkv: no key is deleted, since some keys of the backup are not written");
+        }
+        Ok(status)
     }
 
     async fn preview(&self, selection: Option<Selection>) -> Result<CommandStatus> {
         let Restore { env, nodes, backup, keys, args } = self;
         let is_whole = selection.is_none();
         let tries = retry_options(args.in_flight, args.give_up);
-        if !is_whole {
-            Selection::check_cluster(env, nodes, backup, tries).await?;
-        }
+        let etcd_keys = if is_whole { backup.count_etcd_keys()? } else { 0 };
         let bar = progress::new_progress_bar(*keys, "comparing");
-        let preview =
-            selection.unwrap_or_default().preview(env, nodes, backup, tries, progress::progress_callback(&bar)).await;
+        let preview = selection
+            .unwrap_or_default()
+            .preview(env, nodes, backup, args.mode(), tries, progress::progress_callback(&bar))
+            .await;
         bar.finish_and_clear();
-        let Preview { missing, different, equal, ended } = preview?;
+        let preview = preview?;
         if out::is_json_output() {
-            out::print(
-                json!({ "keys": keys, "missing": missing, "different": different, "equal": equal, "ended": ended }),
-            );
+            let mut fields = preview_json(*keys, preview);
+            if is_whole {
+                fields["etcd-keys"] = etcd_keys.into();
+            }
+            out::print(fields);
             return Ok(CommandStatus::Done);
+        }
+        let Preview { missing, different, equal, ended, extra } = preview;
+        if etcd_keys > 0 {
+            print_line!(
+                "the backup also has {etcd_keys} keys in keyspaces of etcd's API. A restore brings back each keyspace that \
+                 is not in use; `--keyspace NAME --dry-run` compares one with the cluster"
+            );
         }
         if ended > 0 {
             print_line!(
@@ -247,12 +281,18 @@ impl Restore<'_> {
             );
         }
         let keys = keys - ended as usize;
-        let effect = match args.overwrite {
-            true => {
+        let effect = match args.mode() {
+            Mode::Rewind => format!(
+                "A rewind would add {missing}, replace {different} values, set all TTLs as in the backup, and delete \
+                 {extra} other keys"
+            ),
+            Mode::Overwrite => {
                 format!("A restore would add {missing}, replace {different} values, and set all TTLs as in the backup")
             }
-            false if is_whole => "Without --overwrite a restore writes them only if the cluster is empty".into(),
-            false => format!("A restore would add {missing}, and replace values only with --overwrite"),
+            Mode::AddMissing if is_whole => {
+                "Without --overwrite a restore writes them only if the cluster is empty".into()
+            }
+            Mode::AddMissing => format!("A restore would add {missing}, and replace values only with --overwrite"),
         };
         print_line!(
             "nothing was changed. Of {keys} keys, {missing} are missing in the cluster, {different} have another value, \

@@ -124,7 +124,7 @@ fn a_prefix_comes_back_and_newer_values_stay() {
     let restore = |more: &[&str]| done(&node, &[&["restore", &backup], more].concat());
 
     let counted = restore(&["--prefix", "a/", "--dry-run", "-o", "json"]);
-    assert_eq!(counted.trim(), r#"{"different":1,"ended":0,"equal":1,"keys":3,"missing":1}"#);
+    assert_eq!(counted.trim(), r#"{"different":1,"ended":0,"equal":1,"extra":0,"keys":3,"missing":1}"#);
     assert!(node.has_nothing_at("a/gone"));
     assert!(restore(&["--prefix", "a/"]).contains("2 of 3 keys are in the cluster"));
     assert!(node.request("GET", "/kv/a/gone", b"").head.contains("ttl: ") && node.reads("a/newer", "new"));

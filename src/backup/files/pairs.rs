@@ -85,6 +85,11 @@ impl Entry {
         Entry { value, millis: None, stamp: None }
     }
 
+    /// Returns the Unix time in milliseconds at which the TTL ends, if there is one with a stamp.
+    pub(crate) fn expiry(&self) -> Option<u64> {
+        Some(self.stamp?.saturating_add(self.millis?))
+    }
+
     /// Its TTL as a duration of the HTTP API. A node cannot parse the longest ones as milliseconds alone.
     pub(crate) fn ttl(&self) -> Option<String> {
         self.millis.map(|millis| format!("{}s{}ms", millis / 1000, millis % 1000))

@@ -43,6 +43,10 @@ pub struct Sums {
     pub kept: u64,
     /// Keys that were skipped, since their TTL has ended since the stamp of their file.
     pub ended: u64,
+    /// The latest expiry among those keys, as Unix time in milliseconds.
+    pub ended_until: Option<u64>,
+    /// Keys that a rewind has deleted.
+    pub deleted: u64,
     /// Whether TTLs with a stamp were not shortened, since the cluster is too old to tell its time.
     pub has_kept_ttls: bool,
     /// Tries that did not happen, and were repeated.
@@ -147,10 +151,14 @@ struct Progress<F> {
 impl<F: Fn()> Progress<F> {
     /// To be called just before the write, since a load may take hours. False if the key has ended, and is counted.
     fn shorten_ttl(&self, env: &Platform, entry: &mut Entry) -> bool {
+        let expiry = entry.expiry();
         let is_alive = self.clock.shorten(entry, env.now());
         if !is_alive {
             probe!(Backups, "a restore skips a key whose TTL has ended");
-            lock(&self.sums).ended += 1;
+            let mut sums = lock(&self.sums);
+            sums.ended += 1;
+            sums.ended_until = sums.ended_until.max(expiry);
+            drop(sums);
             lock(&self.on_key)();
         }
         is_alive

@@ -8,11 +8,14 @@
 //! restore opens it in the end, unless any part of the backup was refused.
 
 mod groups;
+pub mod keyspace_keys;
 pub mod keyspaces;
 mod layout;
 pub mod load;
 mod metadata;
 pub mod rescued;
+mod rewind;
+pub mod saved_keyspace;
 pub mod target_clock;
 pub mod undo;
 pub mod whole_keyspaces;

@@ -1,6 +1,6 @@
-//! Brings some keys of a backup back into a cluster that is in use, or counts what that would change. It removes no
-//! key, touches none outside its selection, and leaves users and settings alone. It leaves out the rows of the etcd
-//! layer too, since a part of them is no keyspace.
+//! Brings some keys of a backup back into a cluster that is in use, or counts what that would change. Such a restore
+//! touches no key outside its selection, and leaves users and settings alone. Only a rewind deletes keys. The rows of
+//! the etcd layer are never selected as plain keys; [`super::keyspace_keys`] restores a part of a keyspace.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,17 +16,29 @@ use matrixkv_env::Platform;
 use super::{
     layout::Layout,
     load::{Present, Sums, Tries, write_pairs},
+    rewind::ExtraKeys,
     target_clock::TargetClock,
 };
-use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
+use crate::{Backup, Entry, Error, Pairs, Result, files::rows::Rows};
 
 /// The keys of a backup that are restored, and their new names.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    range: KeyRange,
+    pub(super) range: KeyRange,
     /// The bytes of the prefix that all these keys have.
     prefix_bytes: usize,
     new_prefix: Option<Vec<u8>>,
+}
+
+/// What a restore of selected keys does with the keys that the cluster has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// All keys of the cluster stay as they are.
+    AddMissing,
+    /// The backup's values replace those of the same keys.
+    Overwrite,
+    /// As `Overwrite`, and afterwards the selected keys that the backup lacks are deleted.
+    Rewind,
 }
 
 /// The changes that a restore would make.
@@ -38,8 +50,11 @@ pub struct Preview {
     pub different: u64,
     /// Keys that have the value of the backup.
     pub equal: u64,
-    /// Keys that a restore would skip, since their TTL has ended.
+    /// Keys that a restore would skip, since their TTL or lease has ended.
     pub ended: u64,
+    /// Keys of the cluster that a rewind would delete, since the backup lacks them or they have ended there. The count
+    /// is zero in other modes.
+    pub extra: u64,
 }
 
 impl Selection {
@@ -63,16 +78,18 @@ impl Selection {
         [&self.range.end[..], backup.end_of_keys()].into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default()
     }
 
+    /// Returns the name under which the selected `key` is restored.
+    pub(super) fn new_name(&self, key: &[u8]) -> Vec<u8> {
+        self.new_prefix.as_ref().map_or_else(|| key.to_vec(), |new| [new, &key[self.prefix_bytes..]].concat())
+    }
+
     /// The next selected keys of `rows` under their new names; `None` after the last.
     fn batch(&self, backup: &Backup, rows: &mut Rows<'_>) -> Result<Option<Pairs>> {
-        let pairs = rows.batch(self.end(backup))?;
-        let pairs = match &self.new_prefix {
-            Some(new) => {
-                pairs.into_iter().map(|(key, entry)| ([new, &key[self.prefix_bytes..]].concat(), entry)).collect()
-            }
-            None => pairs,
-        };
-        Ok(Some(pairs).filter(|pairs: &Pairs| !pairs.is_empty()))
+        let mut pairs = rows.batch(self.end(backup))?;
+        if self.new_prefix.is_some() {
+            pairs = pairs.into_iter().map(|(key, entry)| (self.new_name(&key), entry)).collect();
+        }
+        Ok(Some(pairs).filter(|pairs| !pairs.is_empty()))
     }
 
     /// The number of its keys in `backup`.
@@ -86,24 +103,51 @@ impl Selection {
         Ok(count)
     }
 
-    /// Fails if [`Self::restore`] would refuse this cluster.
-    pub async fn check_cluster(env: &Platform, nodes: &[String], backup: &Backup, tries: Tries) -> Result<()> {
-        require_protection(&ToolClient::new(env, nodes, tries.give_up), backup).await
+    /// Fails if a restore in `mode` must not run. `has_key` returns whether the backup has a selected key.
+    pub(super) async fn check(
+        &self,
+        tool: &ToolClient,
+        backup: &Backup,
+        mode: Mode,
+        has_key: impl FnOnce() -> Result<bool>,
+    ) -> Result<()> {
+        require_protection(tool, backup).await?;
+        if mode != Mode::Rewind {
+            return Ok(());
+        }
+        if self.range == KeyRange::all() || self.new_prefix.is_some() {
+            return Err(Error::refused("a rewind needs a prefix or a range, and cannot rename its keys"));
+        }
+        if !backup.is_of_one_moment() {
+            return Err(Error::refused("the backup is per shard, so it shows no single moment to rewind to"));
+        }
+        // Such a rewind would only delete, which suggests that the wrong backup or cluster was named.
+        if !has_key()? && backup.cluster != Some(tool.get::<Prophet>("/prophet").await?.cluster_id) {
+            return Err(Error::refused(
+                "the backup is of another cluster and has none of the selected keys, so a rewind would delete them all",
+            ));
+        }
+        Ok(())
     }
 
-    /// Writes the keys with their TTLs. A key that the cluster has stays as it is, unless `overwrite`.
+    fn has_plain_key(&self, backup: &Backup) -> Result<bool> {
+        let end = self.end(backup);
+        Ok(Rows::new(backup, &self.range.start).next_if(|key| end.is_empty() || key < end)?.is_some())
+    }
+
+    /// Writes the keys with their TTLs. A rewind deletes keys only after it has written all others.
     pub async fn restore(
         &self,
         env: &Platform,
         nodes: &[String],
         backup: &Backup,
-        overwrite: bool,
+        mode: Mode,
         tries: Tries,
         on_key: impl Fn() + Clone + Send + 'static,
     ) -> Result<Sums> {
         let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
-        require_protection(&tool, backup).await?;
-        let present = if overwrite { Present::Replace } else { Present::Keep };
+        self.check(&tool, backup, mode, || self.has_plain_key(backup)).await?;
+        let present = if mode == Mode::AddMissing { Present::Keep } else { Present::Replace };
         let mut sums = Sums::default();
         let mut rows = Rows::new(backup, &self.range.start);
         let mut layout = Layout::read(&tool).await;
@@ -111,6 +155,9 @@ impl Selection {
             && let Some(pairs) = self.batch(backup, &mut rows)?
         {
             sums = write_pairs(&tool, pairs, present, layout.as_mut(), tries.in_flight, sums, on_key.clone()).await;
+        }
+        if mode == Mode::Rewind && sums.refused.is_empty() {
+            sums.deleted = ExtraKeys::new(&tool, backup, &self.range, sums.ended_until).delete(tries.in_flight).await?;
         }
         Ok(sums)
     }
@@ -121,16 +168,25 @@ impl Selection {
         env: &Platform,
         nodes: &[String],
         backup: &Backup,
+        mode: Mode,
         tries: Tries,
         on_key: impl Fn(),
     ) -> Result<Preview> {
         let tool = ToolClient::new(env, nodes, tries.give_up);
-        tool.check_reachable().await?;
+        if self.range == KeyRange::all() && mode != Mode::Rewind {
+            // A whole restore brings its own users, so the cluster needs none.
+            tool.check_reachable().await?;
+        } else {
+            self.check(&tool, backup, mode, || self.has_plain_key(backup)).await?;
+        }
         let preview = Mutex::new(Preview::default());
+        let mut ended_until = None;
         let mut rows = Rows::new(backup, &self.range.start);
         while let Some(mut pairs) = self.batch(backup, &mut rows)? {
             let clock = TargetClock::for_pairs(&tool, &pairs).await?;
-            for _ended in pairs.extract_if(.., |_, entry| !clock.shorten(entry, env.now())) {
+            let has_ended = |entry: &Entry| !clock.shorten(&mut Entry { value: Vec::new(), ..*entry }, env.now());
+            for (_, entry) in pairs.extract_if(.., |_, entry| has_ended(entry)) {
+                ended_until = ended_until.max(entry.expiry());
                 preview.lock().expect("no holder panics").ended += 1;
                 on_key();
             }
@@ -160,12 +216,16 @@ impl Selection {
             };
             try_join_all((0..workers).map(worker)).await?;
         }
-        Ok(preview.into_inner().expect("no holder panics"))
+        let mut preview = preview.into_inner().expect("no holder panics");
+        if mode == Mode::Rewind {
+            preview.extra = ExtraKeys::new(&tool, backup, &self.range, ended_until).count().await?;
+        }
+        Ok(preview)
     }
 }
 
 /// Refuses to write the keys of a protected cluster into another one that has no users.
-async fn require_protection(tool: &ToolClient, backup: &Backup) -> Result<()> {
+pub(super) async fn require_protection(tool: &ToolClient, backup: &Backup) -> Result<()> {
     // A cluster that cannot be reached is reported once, and not for each key.
     tool.check_reachable().await?;
     let had_users = backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());

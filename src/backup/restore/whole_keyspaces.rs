@@ -9,7 +9,7 @@ use matrixkv_etcd::rows::{self, Head, RESERVED_RANGE_START};
 use super::{
     keyspaces::{Closed, InUse, Keyspace, Keyspaces},
     load::Tries,
-    undo::Selection,
+    undo::require_protection,
 };
 use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
 
@@ -25,7 +25,7 @@ pub(super) struct Contents {
 
 impl Contents {
     /// A head lies behind most rows of its keyspace, and decides whether those are restored. So they are read twice.
-    fn read(backup: &Backup) -> Result<Contents> {
+    pub fn read(backup: &Backup) -> Result<Contents> {
         if !backup.has_keyspaces() {
             return Ok(Contents::default());
         }
@@ -44,6 +44,18 @@ impl Contents {
         contents.heads.retain(|(_, head)| !head.as_ref().is_some_and(Head::is_open_and_never_written));
         Ok(contents)
     }
+
+    /// Returns the name and the head of the keyspace that commands know as `title`.
+    pub fn find(&self, title: &str) -> Result<&(String, Option<Head>)> {
+        let with_title = |title: &str| self.heads.iter().find(|(name, _)| Keyspace::title_of(name) == title);
+        // The user who has inherited the keyspace without a name has no other one.
+        let inherited = with_title(Keyspace::title_of("")).filter(|_| self.default_owner.as_deref() == Some(title));
+        with_title(title).or(inherited).ok_or_else(|| {
+            let all = Vec::from_iter(self.heads.iter().map(|(name, _)| Keyspace::title_of(name)));
+            let others = if all.is_empty() { "none".into() } else { all.join(", ") };
+            Error::refused(format_args!("the backup has no keyspace {title:?}; it has {others}"))
+        })
+    }
 }
 
 /// Restores the keyspaces with these `titles`, and changes nothing else. With `overwrite` they may be in use.
@@ -56,21 +68,11 @@ pub async fn restore_keyspaces(
     tries: Tries,
 ) -> Result<Vec<Outcome>> {
     let mut contents = Contents::read(backup)?;
-    // The user who has inherited the keyspace without a name has no other one.
-    let is_owner = |title: &String| {
-        contents.default_owner.as_ref() == Some(title) && contents.heads.iter().all(|(name, _)| name != title)
-    };
-    let titles =
-        Vec::from_iter(titles.iter().map(|title| if is_owner(title) { Keyspace::title_of("") } else { title }));
-    let all = Vec::from_iter(contents.heads.iter().map(|(name, _)| Keyspace::title_of(name)));
-    if let Some(missing) = titles.iter().find(|title| !all.contains(title)) {
-        let others = if all.is_empty() { "none".into() } else { all.join(", ") };
-        return Err(Error::refused(format_args!("the backup has no keyspace {missing:?}; it has {others}")));
-    }
-    contents.heads.retain(|(name, _)| titles.contains(&Keyspace::title_of(name)));
+    let names = titles.iter().map(|title| Ok(contents.find(title)?.0.clone())).collect::<Result<Vec<_>>>()?;
+    contents.heads.retain(|(name, _)| names.contains(name));
     contents.default_owner.take_if(|_| contents.heads.iter().all(|(name, _)| !name.is_empty()));
-    Selection::check_cluster(env, nodes, backup, tries).await?;
     let tool = ToolClient::new(env, nodes, tries.give_up);
+    require_protection(&tool, backup).await?;
     let in_use = if overwrite { InUse::Replace } else { InUse::Refuse };
     Ok(Restoring::close(&tool, contents, in_use).await.fill(backup).await)
 }

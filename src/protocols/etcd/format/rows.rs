@@ -278,7 +278,7 @@ impl RowKeyBuilder {
     }
 
     /// Maps `range`, a range of etcd keys, to the range of the storage rows that hold the current values of those keys.
-    pub(crate) fn current_value_range(&self, range: &KeyRange) -> KeyRange {
+    pub fn current_value_range(&self, range: &KeyRange) -> KeyRange {
         let end = if range.end.is_empty() {
             KeyRange::of_prefix(&self.current_value_key(&[])).end
         } else {
