@@ -31,7 +31,15 @@ pub enum Event<'a> {
     /// The backup in progress has completed another file.
     FileCopied(&'a BackupSize),
     /// The backup in `dir` is complete, after `read_bytes` were read from the cluster. An increment has a `base`.
-    BackupCopied { dir: &'a Path, base: Option<&'a Path>, size: &'a BackupSize, read_bytes: u64, elapsed: Duration },
+    /// `etcd_keys` are the keys of its keyspaces, which `size` leaves out.
+    BackupCopied {
+        dir: &'a Path,
+        base: Option<&'a Path>,
+        size: &'a BackupSize,
+        etcd_keys: usize,
+        read_bytes: u64,
+        elapsed: Duration,
+    },
     /// A restore has read `done` of the `total` points that it needs.
     PointsRead { done: usize, total: usize },
     /// A continuous backup has taken the snapshot `id`, at some instant within the last `elapsed`.
@@ -45,8 +53,6 @@ pub enum Event<'a> {
 pub struct BackupSize {
     /// The keys of clients, including those that an increment has left unchanged.
     pub keys: usize,
-    /// The rows of etcd's keyspaces, if these can be restored.
-    pub keyspace_rows: usize,
     /// The number of files.
     pub shards: usize,
     /// The bytes of plain text in the files.

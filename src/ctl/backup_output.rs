@@ -65,22 +65,23 @@ impl BackupOutput {
             Event::PointsRead { done, total } => {
                 self.step(|| progress::new_progress_bar(total, "reading points")).bar.set_position(done as u64);
             }
-            Event::BackupCopied { dir, base, size, read_bytes, elapsed } => {
-                let BackupSize { keys, shards, bytes, is_consistent, .. } = *size;
+            Event::BackupCopied { dir, base, size, etcd_keys, read_bytes, elapsed } => {
+                let BackupSize { keys, shards, bytes, is_consistent } = *size;
                 let increment =
                     base.map(|base| format!(", as {} of changes since {}", BinaryBytes(bytes), shown(base)));
                 let folder = dir.display().to_string();
                 let message = format!(
-                    "{keys} keys of {shards} shards are in {folder} ({} in {elapsed:.1?}){}",
+                    "{} keys of {shards} shards are in {folder} ({} in {elapsed:.1?}){}",
+                    keys + etcd_keys,
                     BinaryBytes(read_bytes),
                     increment.unwrap_or_default()
                 );
                 let fields = json!({
                     "folder": folder, "keys": keys, "shards": shards, "bytes": bytes, "seconds": elapsed.as_secs_f64(),
-                    "consistent": is_consistent,
+                    "consistent": is_consistent, "etcd-keys": etcd_keys,
                 });
                 out::print_result(&message, fields);
-                print_keyspaces(size);
+                print_etcd_keys(etcd_keys);
             }
             Event::SnapshotTaken { .. } | Event::PointRestorable { .. } => {}
         }
@@ -94,16 +95,19 @@ pub(super) fn print_verified(backup: &Backup) -> Result<()> {
     let mut folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
     folders.dedup();
     let size = backup.size();
-    let message = format!("the backup is sound, and has {} keys in {}", size.keys, folders.join(" + "));
-    let fields = json!({ "sound": true, "keys": size.keys, "consistent": size.is_consistent, "folders": folders });
+    let etcd_keys = backup.count_etcd_keys()?;
+    let message = format!("the backup is sound, and has {} keys in {}", size.keys + etcd_keys, folders.join(" + "));
+    let fields = json!({
+        "sound": true, "keys": size.keys, "etcd-keys": etcd_keys, "consistent": size.is_consistent, "folders": folders,
+    });
     out::print_result(&message, fields);
-    print_keyspaces(&size);
+    print_etcd_keys(etcd_keys);
     Ok(())
 }
 
-fn print_keyspaces(size: &BackupSize) {
-    if size.keyspace_rows > 0 {
-        print_line!("it also has the keyspaces of etcd's API, in {} rows", size.keyspace_rows);
+fn print_etcd_keys(keys: usize) {
+    if keys > 0 {
+        print_line!("{keys} of the keys are in keyspaces of etcd's API");
     }
 }
 

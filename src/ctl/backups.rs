@@ -37,14 +37,15 @@ pub(crate) fn list(env: &Platform, root: &Path) -> CommandStatus {
         let time = format_timestamp(backup.time);
         let state = backup.state.to_string();
         let kind = if backup.is_increment { "increment" } else { "full" };
-        let keys = backup.keys;
+        let all_keys = backup.keys.zip(backup.etcd_keys).map(|(keys, etcd_keys)| keys + etcd_keys);
         objects.push(json!({
             "name": backup.name,
             "path": root.join(&backup.name).to_string_lossy(),
             "time": time,
             "state": state,
             "kind": kind,
-            "keys": keys,
+            "keys": backup.keys,
+            "etcd-keys": backup.etcd_keys,
             "bytes": backup.bytes,
             "cluster-id": backup.cluster,
         }));
@@ -53,7 +54,7 @@ pub(crate) fn list(env: &Platform, root: &Path) -> CommandStatus {
             time,
             state,
             kind.into(),
-            keys.map_or_else(String::new, |keys| keys.to_string()),
+            all_keys.map_or_else(String::new, |keys| keys.to_string()),
             BinaryBytes(backup.bytes).to_string(),
             backup.cluster.map_or_else(String::new, |id| ClusterId(id).to_string()),
         ]);

@@ -97,7 +97,7 @@ fn a_restore_brings_a_keyspace_back_wholly_or_not_at_all() {
     let old = with_etcd(&folder, "");
     assert!(old.writes("plain", "1"));
     put(&old, "long", &[0xfe; 300 << 10], 0);
-    assert!(done(&old, &["backup", full]).contains("1 keys of"));
+    assert!(done(&old, &["backup", full]).contains("2 keys of"));
     grant(&etcd_address(&old), 7);
     put(&old, "leased", b"2", 7);
     assert!(done(&old, &["backup", increment, "--since", full]).contains("keyspaces"));

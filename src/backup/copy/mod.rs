@@ -132,17 +132,20 @@ pub async fn back_up(
         let path = format!("/cuts?{}", export::snapshot_parameter(snapshot));
         let _ = copier.request("DELETE", &path).await;
     }
-    let backup = copier.backup;
+    let elapsed = env.now().since(began);
+    let mut backup = copier.backup;
+    if let Some(base) = base {
+        backup.attach_to(base);
+    }
+    let etcd_keys = backup.count_etcd_keys().unwrap_or_else(|error| {
+        context
+            .warn(format_args!("the backup's keyspaces cannot be read back, so their keys are not counted: {error}"));
+        0
+    });
     backup.gaps().iter().for_each(|gap| context.note(gap));
     let read_bytes = lock(&meter).bytes;
     let base = base.map(|base| &*base.folder);
-    context.report(Event::BackupCopied {
-        dir,
-        base,
-        size: &backup.size(),
-        read_bytes,
-        elapsed: env.now().since(began),
-    });
+    context.report(Event::BackupCopied { dir, base, size: &backup.size(), etcd_keys, read_bytes, elapsed });
     Ok(backup)
 }
 

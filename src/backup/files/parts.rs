@@ -276,7 +276,6 @@ impl Backup {
     pub fn size(&self) -> BackupSize {
         BackupSize {
             keys: self.keys(),
-            keyspace_rows: if self.has_keyspaces() { self.etcd_rows } else { 0 },
             shards: self.shards(),
             bytes: self.bytes,
             is_consistent: self.is_of_one_moment(),
@@ -334,6 +333,18 @@ impl Backup {
             cut: self.cut.clone(),
             ..Backup::empty(scratch, &self.folder)
         }
+    }
+
+    /// Makes the rows of this new increment readable through `base`, without reading that chain's files again.
+    pub(crate) fn attach_to(&mut self, base: &Backup) {
+        let link = |backup: &Backup| Backup {
+            files: backup.files.clone(),
+            starts: backup.starts.clone(),
+            sizes: backup.sizes.clone(),
+            since: backup.since.clone(),
+            ..Backup::empty(&backup.repository, &backup.folder)
+        };
+        self.earlier = base.earlier.iter().chain([base]).map(link).collect();
     }
 
     pub(crate) fn is_complete(&self) -> bool {

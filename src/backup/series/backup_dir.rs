@@ -52,7 +52,11 @@ pub(super) struct Verified {
     /// See [`payload_bytes`]. Releases before 0.2.0 do not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub payload_bytes: Option<u64>,
+    /// The keys outside of etcd's keyspaces.
     pub keys: usize,
+    /// The keys of etcd's keyspaces. Releases before 0.2.0 do not count them.
+    #[serde(default)]
+    pub etcd_keys: usize,
     pub consistent: bool,
     /// Whether a later run has found the backup or its chain corrupt or incomplete.
     #[serde(default)]
@@ -62,6 +66,13 @@ pub(super) struct Verified {
     /// The backup's consistent snapshot, if points build on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<String>,
+}
+
+impl Verified {
+    /// Returns the number of keys of all protocols.
+    pub fn all_keys(&self) -> usize {
+        self.keys + self.etcd_keys
+    }
 }
 
 /// Returns the bytes of encrypted `files` without their headers, or `None` if a file is not encrypted. This size stays

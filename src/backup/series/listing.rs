@@ -28,8 +28,10 @@ pub struct ListedBackup {
     pub state: BackupState,
     /// Whether the backup builds on another one.
     pub is_increment: bool,
-    /// The number of keys, if a run has verified the backup.
+    /// The number of keys outside of etcd's keyspaces, if a run has verified the backup.
     pub keys: Option<usize>,
+    /// The number of keys in etcd's keyspaces, if a run has verified the backup.
+    pub etcd_keys: Option<usize>,
     /// The stored bytes, without those of points.
     pub bytes: u64,
     /// The id of the cluster, if a file shows it.
@@ -56,6 +58,7 @@ pub fn list(context: &Context, root: &Path) -> Result<(Vec<ListedBackup>, Vec<Pe
         state: state(dir, &dirs),
         is_increment: dir.is_increment,
         keys: dir.verified.as_ref().map(|verified| verified.keys),
+        etcd_keys: dir.verified.as_ref().map(|verified| verified.etcd_keys),
         bytes: dir.bytes,
         cluster: dir.cluster(),
     };

@@ -162,7 +162,7 @@ impl PointIndex {
             latest = earlier;
         }
         let has_keys = |dir: &BackupDir| {
-            dir.verified.as_ref().is_some_and(|verified| verified.cluster == latest.cluster && verified.keys > 0)
+            dir.verified.as_ref().is_some_and(|verified| verified.cluster == latest.cluster && verified.all_keys() > 0)
         };
         let is_new = !self.dirs.iter().any(has_keys) || target.is_some_and(|target| target.cluster == latest.cluster);
         if ends.len() == 1 || !is_new {

@@ -64,7 +64,7 @@ pub(super) fn surplus(dirs: &[BackupDir], cluster: u64, keep: usize) -> Result<V
 }
 
 fn keys(dir: &BackupDir) -> usize {
-    dir.verified.as_ref().map_or(0, |verified| verified.keys)
+    dir.verified.as_ref().map_or(0, |verified| verified.all_keys())
 }
 
 /// Returns warnings about `dirs` that stay although they may be old, and about a cluster that has lost most of its keys.

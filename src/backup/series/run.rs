@@ -141,6 +141,7 @@ impl Run {
             bytes: files.iter().map(|file| file.bytes).sum(),
             payload_bytes: payload_bytes(repository, dir, &files)?,
             keys: backup.keys(),
+            etcd_keys: backup.count_etcd_keys()?,
             consistent: backup.is_of_one_moment(),
             is_damaged: false,
             origin: None,
