@@ -84,6 +84,7 @@ mod restored_ttls;
 mod restored_versions;
 mod returns;
 mod reverse_scans;
+mod rewinds;
 mod s3;
 mod scans;
 mod secret;

@@ -60,6 +60,16 @@ pub fn a_user_has_tiny_limits_and_a_short_history() {
     at_least(&must_hold(knobs, crashes()), "etcd revisions", 10);
 }
 
+/// Aims at the writes of a restore: watchers see them, and they neither overwrite nor undo a client's write.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn a_prefix_is_restored_while_clients_write() {
+    let knobs = serving_etcd(1, 3).with(Etcd { restores_prefixes: true, ..Etcd::default() });
+    let report = must_hold(knobs, crashes());
+    at_least(&report, "etcd prefixes restored", 2);
+    at_least(&report, "delayed writes of etcd restores", 1);
+}
+
 /// A cluster reserves the etcd key range only once, so each short run has just one race.
 #[test]
 #[ignore = "long: run by `.ci/run`"]

@@ -367,6 +367,9 @@ fn etcd(knobs: &mut Knobs, rng: &mut Rng) {
         stays_in_one_shard: rng.chance(0.5),
         is_dense: rng.chance(0.3),
         restores_keyspace: may_restore && rng.chance(0.3),
+        restores_prefixes: false,
         has_stalled_crowd: false,
     });
+    let drawn = knobs.get::<Etcd>();
+    knobs.set(Etcd { restores_prefixes: may_restore && !drawn.restores_keyspace, ..drawn });
 }

@@ -34,7 +34,8 @@ pub(super) const KEYSPACE: Scenario = Scenario {
             knobs.shard_capacity = pick(rng, &[64 << 20, 64 << 20, 32 << 10]);
             thresholds::draw_small_for_etcd(&mut knobs.thresholds, rng);
         }
-        knobs.set(Etcd { has_stalled_crowd, restores_keyspace, ..knobs.get() });
+        let restores_prefixes = !has_stalled_crowd && !restores_keyspace;
+        knobs.set(Etcd { has_stalled_crowd, restores_keyspace, restores_prefixes, ..knobs.get() });
         draft.cross(&[], 0.0);
         let mut pace = pick(&mut draft.rng, &[Pace::DENSE, Pace::SPARSE]);
         if has_stalled_crowd {
@@ -48,6 +49,8 @@ pub(super) const KEYSPACE: Scenario = Scenario {
         "etcd revisions",
         "etcd keyspaces split",
         "etcd keyspaces restored in place",
+        "etcd prefixes restored",
+        "delayed writes of etcd restores",
         "etcd leases that have outlasted a move",
     ],
 };

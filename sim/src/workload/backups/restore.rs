@@ -10,7 +10,9 @@ use matrixkv::{
     etcd_layer::rows::RESERVED_RANGE_START,
     wire::Versioned,
 };
-use matrixkv_backup::{Backup, Moments, RestoreOptions, Selection, Tries, back_up, restore};
+use matrixkv_backup::{
+    Backup, Mode, Moments, RestoreOptions, Selection, Tries, back_up, restore,
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -153,7 +155,8 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     };
     let backup = backup.and_then(|backup| backup.verify().map(|()| backup)).map_err(|error| error.to_string())?;
     if !has_owner && !saved.users().is_empty() {
-        let refusal = Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, false, TRIES, || {}).await;
+        let refusal =
+            Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, Mode::AddMissing, TRIES, || {}).await;
         if !refusal.is_err_and(|error| error.to_string().contains("open to every client")) {
             return Err("keys of a protected cluster are restored into an open one".into());
         }

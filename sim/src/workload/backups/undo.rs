@@ -1,13 +1,15 @@
 //! In the restored cluster, an administrator deletes and overwrites keys by mistake, and then restores them by prefix.
-//! No key outside the prefix may change.
+//! A rewind must also delete the keys that were created later. No key outside the prefix may change.
+
+use std::collections::BTreeSet;
 
 use matrixkv::{
     client::{Client as Program, Keys, http::Connection, key_path},
     config::parse_duration,
     env::Platform,
-    types::Instant,
+    types::{Instant, KeyRange},
 };
-use matrixkv_backup::{Backup, Preview, Selection, Tries};
+use matrixkv_backup::{Backup, Mode, Preview, Selection, Tries};
 
 use super::{
     content::{Content, Rows, aged_up_to, compare},
@@ -44,27 +46,82 @@ pub(super) async fn require_undo(
     }
 
     let selection = Selection::prefix(BACKUP_PREFIX);
-    let preview = selection.preview(env, &nodes, backup, TRIES, || {}).await.map_err(|error| error.to_string())?;
+    let preview = selection
+        .preview(env, &nodes, backup, Mode::AddMissing, TRIES, || {})
+        .await
+        .map_err(|error| error.to_string())?;
     let (different, equal) = (is_different.into(), (!is_different).into());
-    let expected = Preview { missing: deleted.len() as u64, different, equal, ended: preview.ended };
+    let expected = Preview { missing: deleted.len() as u64, different, equal, ended: preview.ended, extra: 0 };
     if preview != expected {
         return Err(format!("a dry run counts {preview:?}, not {expected:?}"));
     }
-    let sums = selection.restore(env, &nodes, backup, false, TRIES, || {}).await.map_err(|error| error.to_string())?;
+    let sums = selection
+        .restore(env, &nodes, backup, Mode::AddMissing, TRIES, || {})
+        .await
+        .map_err(|error| error.to_string())?;
     if (sums.done, sums.kept) != (expected.missing, 1) {
         return Err(format!("a restore of the {} missing keys of a prefix gives {sums:?}", deleted.len()));
     }
     require_rows(env, node, &wanted, began).await?;
 
-    selection.restore(env, &nodes, backup, true, TRIES, || {}).await.map_err(|error| error.to_string())?;
+    selection.restore(env, &nodes, backup, Mode::Overwrite, TRIES, || {}).await.map_err(|error| error.to_string())?;
     selection
         .moved_to(COPIES)
-        .restore(env, &nodes, backup, false, TRIES, || {})
+        .restore(env, &nodes, backup, Mode::AddMissing, TRIES, || {})
         .await
         .map_err(|error| error.to_string())?;
     for key in own {
         wanted.insert(key.clone(), saved.rows[key].clone());
         wanted.insert([COPIES, &key[BACKUP_PREFIX.len()..]].concat(), saved.rows[key].clone());
+    }
+    require_rows(env, node, &wanted, began).await?;
+    require_rewind(env, node, backup, wanted, began).await
+}
+
+/// Creates keys in the prefix and beside it, and checks that a rewind deletes only the former. `wanted` are the keys of
+/// the cluster, which are as in the backup within the prefix.
+async fn require_rewind(
+    env: &Platform,
+    node: &str,
+    backup: &Backup,
+    mut wanted: Rows,
+    began: Instant,
+) -> Result<(), String> {
+    let program = Program::with_env(env.clone(), [node]);
+    let nodes = [node.to_owned()];
+    let selection = Selection::prefix(BACKUP_PREFIX);
+    if !backup.is_of_one_moment() {
+        let rewound = selection.restore(env, &nodes, backup, Mode::Rewind, TRIES, || {}).await;
+        return if rewound.is_ok() { Err("keys are rewound to a per-shard backup".into()) } else { Ok(()) };
+    }
+    let range = KeyRange::of_prefix(BACKUP_PREFIX);
+    let mut extra = BTreeSet::from([BACKUP_PREFIX.to_vec(), [BACKUP_PREFIX, b"\xff later"].concat()]);
+    // The keys whose TTL has ended before the restore come back without one, so only the rewind removes them.
+    backup
+        .for_each_row(|key, entry| {
+            if range.contains(&key) && entry.millis.is_some() {
+                extra.insert(key);
+            }
+        })
+        .map_err(|error| error.to_string())?;
+    extra.retain(|key| !wanted.contains_key(key));
+    for key in extra.iter().chain([&range.end]) {
+        program.set(key, b"").await.map_err(|failure| failure.to_string())?;
+    }
+    wanted.insert(range.end.clone(), (Vec::new(), None));
+    let lasting = wanted.iter().find(|(key, (_, ttl))| range.contains(key) && ttl.is_none());
+    if let Some((key, _)) = lasting {
+        program.delete(key).await.map_err(|failure| failure.to_string())?;
+    }
+
+    // A key whose TTL ends just now may still be in the cluster, and then counts too.
+    let expiring = wanted.iter().filter(|(key, (_, ttl))| range.contains(key) && ttl.is_some()).count();
+    let expected = extra.len() as u64..=(extra.len() + expiring) as u64;
+    let preview = selection.preview(env, &nodes, backup, Mode::Rewind, TRIES, || {}).await;
+    let sums = selection.restore(env, &nodes, backup, Mode::Rewind, TRIES, || {}).await;
+    let counts = [preview.map(|preview| preview.extra), sums.map(|sums| sums.deleted)];
+    if !counts.iter().all(|count| count.as_ref().is_ok_and(|count| expected.contains(count))) {
+        return Err(format!("a dry run and a rewind count the deletions {counts:?}, not {expected:?}"));
     }
     require_rows(env, node, &wanted, began).await
 }

@@ -39,6 +39,7 @@ pub fn check(history: &History, clocks: &FastClocks, retention: Duration) -> Res
     checker.causes()?;
     history.observations.iter().try_for_each(|it| checker.observation(it)).map_err(of(Invariant::Transactions))?;
     history.restore.iter().try_for_each(|restore| checker.restore(restore)).map_err(of(Invariant::Backup))?;
+    history.prefix_restores.iter().try_for_each(|restore| restore.check()).map_err(of(Invariant::Backup))?;
     checker.compactions().map_err(of(Invariant::Answer))?;
     history.invalid_response.clone().map_or(Ok(()), Err).map_err(of(Invariant::Answer))
 }
@@ -111,10 +112,11 @@ impl Checker<'_> {
         }
     }
 
-    /// Checks that each revision has its own cause: an acknowledged write, the end of a lease, or a write with an
-    /// unknown outcome. This shows that no rejected write took effect, and that no write took effect twice.
+    /// Checks that each revision has its own cause: an acknowledged write, the end of a lease, the restore of a
+    /// prefix, or a write with an unknown outcome. This shows that no rejected write took effect, and that no write
+    /// took effect twice.
     fn causes(&self) -> Result<(), (Invariant, String)> {
-        let History { calls, log, leases, .. } = self.history;
+        let History { calls, log, leases, prefix_restores, .. } = self.history;
         let mut acknowledged = BTreeSet::new();
         let writes = calls.iter().flat_map(|call| &call.outcome).filter(|response| model::has_written(response));
         for revision in writes.map(|response| revision_of(&response.header)) {
@@ -128,7 +130,7 @@ impl Checker<'_> {
             let Some(before) = self.states.get(&(revision - 1)) else { continue };
             let lease = ended_lease(before, logged, revision).and_then(|id| leases.get_key_value(&id));
             let early = lease.map(|(id, lease)| self.may_end(*id, lease, logged.received));
-            if early == Some(Ok(())) {
+            if early == Some(Ok(())) || prefix_restores.iter().any(|it| it.explains(revision, &logged.events)) {
                 continue;
             }
             let fits = |call: &Call| {

@@ -15,6 +15,8 @@ use matrixkv::etcd_layer::{
 pub use matrixkv_etcd_sim::is_unknown;
 use matrixkv_etcd_sim::model::Keys;
 
+use super::prefixes::PrefixRestore;
+
 /// A handle to the history of all clients. Clones share the same history.
 #[derive(Clone, Default)]
 pub struct Shared(Arc<Mutex<History>>);
@@ -44,6 +46,7 @@ pub struct History {
     pub restore: Option<Restore>,
     /// Whether a restore has started and has not succeeded.
     pub is_restore_open: bool,
+    pub prefix_restores: Vec<PrefixRestore>,
     /// The first response that is wrong regardless of the rest of the history.
     pub invalid_response: Option<String>,
 }

@@ -147,7 +147,8 @@ pub async fn keep_alive(caller: &mut Caller, id: i64, stream: &mut Option<KeepAl
     ttl > 0
 }
 
-async fn revoke(caller: &mut Caller, id: i64) {
+/// Sends a revocation, and records its outcome.
+pub async fn revoke(caller: &mut Caller, id: i64) {
     let sent = caller.world.now();
     let outcome = caller.call::<HeaderResponse>("Lease/LeaseRevoke", &LeaseId { id }).await;
     let mut history = caller.history.lock();

@@ -9,6 +9,7 @@ mod crowd;
 mod faults;
 mod history;
 mod holder;
+mod prefixes;
 mod racer;
 mod requests;
 mod tools;
@@ -51,6 +52,8 @@ pub struct Etcd {
     pub has_stalled_crowd: bool,
     /// Whether an administrator backs the keyspace up, and later restores it in place while its clients go on.
     pub restores_keyspace: bool,
+    /// Whether an administrator backs the keyspace up, and restores or rewinds single prefixes while its clients go on.
+    pub restores_prefixes: bool,
 }
 
 impl Etcd {
@@ -74,8 +77,12 @@ impl Workload for Etcd {
                 return Err(format!("{name}: it has no effect without etcd-clients"));
             }
         }
-        if self.races_reservation && (Self::covers_all_keys(knobs) || self.restores_keyspace) {
+        if self.races_reservation && (Self::covers_all_keys(knobs) || self.restores_keyspace || self.restores_prefixes)
+        {
             return Err("races-reservation: commands, backups, watches and drills expect no key in that range".into());
+        }
+        if self.restores_prefixes && self.restores_keyspace {
+            return Err("restores-prefixes: a restore of the whole keyspace would undo the restored prefixes".into());
         }
         Ok(())
     }
@@ -149,7 +156,13 @@ async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
         join_all((0..readers).map(|number| requests::read_at_laggards(caller("reader", number), end_at))),
         faults::inject(caller("nemesis", 0), &plan),
         racer::delete_until_reserved(caller("racer", 1), left_over, end_at),
-        OptionFuture::from(knobs.restores_keyspace.then(|| tools::restore(caller("restorer", 0), &plan))),
+        async {
+            if knobs.restores_keyspace {
+                tools::restore(caller("restorer", 0), &plan).await;
+            } else if knobs.restores_prefixes {
+                prefixes::restore(caller("restorer", 0), &plan).await;
+            }
+        },
     )
     .await;
     watchers

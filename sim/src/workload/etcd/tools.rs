@@ -25,18 +25,24 @@ use crate::{
     knobs::millis,
     plan::Plan,
     workload::backups::SimStorage,
+    world::World,
 };
 
 /// Name and token of the second user.
 const SHARER: &str = "sharer";
 /// Name and token of a user whose prefix restrictions apply in the shared keyspace.
 const LIMITED: &str = "limited";
-const PACE: Pace = Pace { rate: None, page_bytes: 64 << 10 };
+pub const PACE: Pace = Pace { rate: None, page_bytes: 64 << 10 };
 /// The restore keeps retrying for longer than the faults of a run last.
-const TRIES: Tries = Tries { in_flight: 4, give_up: Duration::from_secs(90) };
+pub const TRIES: Tries = Tries { in_flight: 4, give_up: Duration::from_secs(90) };
 const FOLDER: &str = "/keyspace";
 /// How long after the end of the plan a restore may still begin, if faults have delayed its backup.
 const LATE_BY_MAX: Duration = Duration::from_secs(5);
+
+/// Returns the name by which commands know the keyspace of the clients.
+pub fn keyspace_title(world: &World) -> &'static str {
+    if world.knobs().has_users { login::NAME } else { "default" }
+}
 
 /// Adds a user who shares the other clients' keyspace, and sends requests as that user.
 pub async fn share(mut caller: Caller, end_at: Duration) {
@@ -109,7 +115,7 @@ pub async fn restore(caller: Caller, plan: &Plan) {
     if world.now() >= latest || !backup.has_keyspaces() {
         return;
     }
-    let (began, title) = (world.now(), if world.knobs().has_users { login::NAME } else { "default" });
+    let (began, title) = (world.now(), keyspace_title(world));
     caller.history.lock().is_restore_open = true;
     let outcomes = restore_keyspaces(env, &nodes, &backup, &[title.into()], true, TRIES).await;
     // A restore fails on a full disk, which leaves the keyspace's contents unknown.
