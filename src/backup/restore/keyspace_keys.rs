@@ -58,7 +58,7 @@ impl SavedKeyspace<'_> {
         mode: Mode,
         tries: Tries,
     ) -> Result<Preview> {
-        let tool = ToolClient::new(env, nodes, tries.give_up);
+        let tool = ToolClient::for_restore(env, nodes, tries.give_up);
         selection.check(&tool, self.backup, mode, || Ok(self.keys(&selection.range)?.next()?.is_some())).await?;
         let mut walk = Walk::new(&tool, self, selection, mode);
         walk.run(Pass::Preview, &|_| {}).await?;
@@ -68,7 +68,7 @@ impl SavedKeyspace<'_> {
     /// Compares all keys with those of the cluster's keyspace, for a restore that replaces it. Returns `None` if the
     /// cluster's keyspace is not in use.
     pub async fn preview_replacement(&self, env: &Platform, nodes: &[String], tries: Tries) -> Result<Option<Preview>> {
-        let tool = ToolClient::new(env, nodes, tries.give_up);
+        let tool = ToolClient::for_restore(env, nodes, tries.give_up);
         require_protection(&tool, self.backup).await?;
         let present = Keyspaces::of(&tool).list().await?;
         if present.iter().all(|keyspace| keyspace.name != self.name || keyspace.is_free()) {
@@ -91,7 +91,7 @@ impl SavedKeyspace<'_> {
         tries: Tries,
         on_keys: impl Fn(u64) + Sync,
     ) -> Result<RestoredKeys> {
-        let tool = ToolClient::new(env, nodes, tries.give_up);
+        let tool = ToolClient::for_restore(env, nodes, tries.give_up);
         selection.check(&tool, self.backup, mode, || Ok(self.keys(&selection.range)?.next()?.is_some())).await?;
         let mut walk = Walk::new(&tool, self, selection, mode);
         walk.run(Pass::Put, &on_keys).await?;

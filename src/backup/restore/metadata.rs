@@ -115,7 +115,7 @@ impl Administrator {
     /// Makes this administrator the first user of the cluster of `nodes`, which takes any token until then.
     pub async fn protect(&mut self, nodes: &[String], token: &str) -> Result<()> {
         let nodes: Vec<_> = nodes.iter().map(|node| format!("{token}@{}", host_of(node))).collect();
-        self.tool = Arc::new(ToolClient::new(self.tool.env(), &nodes, self.timeout));
+        self.tool = Arc::new(ToolClient::for_restore(self.tool.env(), &nodes, self.timeout));
         let token_hash = token_hash_hex(token.as_bytes());
         let user = ExportedUser {
             name: RESTORER.into(),

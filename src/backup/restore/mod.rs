@@ -32,7 +32,6 @@ use matrixkv_client::{
         settings::Settings,
         users::{User, Users},
     },
-    http::host_of,
     parse_page,
     row_format::unescape,
     token_hash_hex,
@@ -164,8 +163,6 @@ pub async fn restore(
     }
     if must_protect && present.is_empty() {
         admin.protect(nodes, &token).await?;
-        let nodes: Vec<_> = nodes.iter().map(|node| format!("{token}@{}", host_of(node))).collect();
-        admin.tool = Arc::new(ToolClient::for_restore(env, &nodes, tries.give_up));
     }
     let tool = admin.tool.clone();
     let written = async {

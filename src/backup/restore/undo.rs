@@ -145,7 +145,7 @@ impl Selection {
         tries: Tries,
         on_key: impl Fn() + Clone + Send + 'static,
     ) -> Result<Sums> {
-        let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
+        let tool = Arc::new(ToolClient::for_restore(env, nodes, tries.give_up));
         self.check(&tool, backup, mode, || self.has_plain_key(backup)).await?;
         let present = if mode == Mode::AddMissing { Present::Keep } else { Present::Replace };
         let mut sums = Sums::default();
@@ -172,7 +172,7 @@ impl Selection {
         tries: Tries,
         on_key: impl Fn(),
     ) -> Result<Preview> {
-        let tool = ToolClient::new(env, nodes, tries.give_up);
+        let tool = ToolClient::for_restore(env, nodes, tries.give_up);
         if self.range == KeyRange::all() && mode != Mode::Rewind {
             // A whole restore brings its own users, so the cluster needs none.
             tool.check_reachable().await?;

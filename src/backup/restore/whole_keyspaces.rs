@@ -71,7 +71,7 @@ pub async fn restore_keyspaces(
     let names = titles.iter().map(|title| Ok(contents.find(title)?.0.clone())).collect::<Result<Vec<_>>>()?;
     contents.heads.retain(|(name, _)| names.contains(name));
     contents.default_owner.take_if(|_| contents.heads.iter().all(|(name, _)| !name.is_empty()));
-    let tool = ToolClient::new(env, nodes, tries.give_up);
+    let tool = ToolClient::for_restore(env, nodes, tries.give_up);
     require_protection(&tool, backup).await?;
     let in_use = if overwrite { InUse::Replace } else { InUse::Refuse };
     Ok(Restoring::close(&tool, contents, in_use).await.fill(backup).await)

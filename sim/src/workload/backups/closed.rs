@@ -14,13 +14,7 @@ use std::{
 use futures_util::future::{Either, select};
 use matrixkv::{client::Client as Program, env::Platform};
 
-use crate::{
-    client::Client,
-    cluster::login::with_token,
-    knobs::seeded_rng,
-    workload::second,
-    world::World,
-};
+use crate::{client::Client, cluster::login::with_token, knobs::seeded_rng, workload::second, world::World};
 
 /// The interval at which a client tries the cluster during the restore.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

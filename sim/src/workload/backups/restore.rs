@@ -10,9 +10,7 @@ use matrixkv::{
     etcd_layer::rows::RESERVED_RANGE_START,
     wire::Versioned,
 };
-use matrixkv_backup::{
-    Backup, Mode, Moments, RestoreOptions, Selection, Tries, back_up, restore,
-};
+use matrixkv_backup::{Backup, Mode, Moments, RestoreOptions, Selection, Tries, back_up, restore};
 use serde_json::{Value, json};
 
 use super::{
