@@ -42,7 +42,7 @@ const UNGUARDED: [&str; 27] = [
     "store/inspect/mod.rs",
     "store/inspect/rescue.rs",
     // Its `LogRow` is a row of an etcd keyspace, from a backup.
-    "backup/rescued.rs",
+    "backup/restore/rescued.rs",
 ];
 
 /// The files of the product in `folders` whose code has one of `parts`.
