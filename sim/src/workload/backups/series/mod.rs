@@ -73,11 +73,15 @@ impl SeriesFault {
     fn draw_set(world: &World, rng: &mut Rng) -> Vec<SeriesFault> {
         use SeriesFault::*;
         let mut faults = vec![Kill, Stop, ChangeKey, Latency, SlowUploads, Throttle, Full, ExpireCredentials, LoseFile];
+        faults.retain(|fault| rng.chance(if matches!(fault, LoseFile | SlowUploads) { 0.15 } else { 0.5 }));
         // Before this version a point has no other clock by which to age TTLs, as docs/upgrades.md says.
         if world.knobs().all_know(ClusterVersion::RELEASE_0_2_0) {
-            faults.extend([NextDay, NextDay, ClockBack]);
+            if rng.chance(0.5) {
+                faults.push(ClockBack);
+            }
+            // Each day brings a full backup, with which the points before it are compared.
+            faults.extend(vec![NextDay; faults.len() / 2 + 1]);
         }
-        faults.retain(|fault| rng.chance(if matches!(fault, LoseFile | SlowUploads) { 0.15 } else { 0.5 }));
         faults
     }
 }

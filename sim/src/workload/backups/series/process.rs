@@ -64,16 +64,18 @@ impl Executor for ProcessHost {
     fn spawn(&self, name: &'static str, task: Task) {
         let killed = self.killed.clone();
         if !killed.is_raised() {
-            self.machine.spawn(name, async move { drop(select(pin!(killed.raised()), task).await) });
+            self.machine.spawn(name, async move {
+                select(pin!(killed.raised()), task).await;
+            });
         }
     }
 
     fn spawn_thread(&self, _name: &'static str, task: Task) {
         let killed = self.killed.clone();
         if !killed.is_raised() {
-            madsim::task::spawn_local(
-                async move { drop(select(pin!(killed.raised()), pin!(run_on_thread(task))).await) },
-            );
+            madsim::task::spawn_local(async move {
+                select(pin!(killed.raised()), pin!(run_on_thread(task))).await;
+            });
         }
     }
 
