@@ -41,7 +41,16 @@ pub(crate) fn write_sidecar(repository: &Repository, path: &Path, content: &impl
 
 /// Reads a file of at most `bytes_max` bytes that [`write_sidecar`] has written.
 pub(crate) fn read_sidecar<T: DeserializeOwned>(repository: &Repository, path: &Path, bytes_max: usize) -> Result<T> {
-    let bytes = repository.storage(path).read(path, 0, bytes_max)?;
+    // A read allocates its full length, so a high limit is approached in pieces.
+    let piece_bytes = bytes_max.min(1 << 20);
+    let mut bytes = Vec::new();
+    loop {
+        let piece = repository.storage(path).read(path, bytes.len() as u64, piece_bytes)?;
+        bytes.extend_from_slice(&piece);
+        if piece.len() < piece_bytes || bytes.len() >= bytes_max {
+            break;
+        }
+    }
     serde_json::from_slice(&bytes).map_err(|_| Error::corrupt(format_args!("{} is damaged", path.display())))
 }
 

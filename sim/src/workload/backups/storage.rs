@@ -219,6 +219,7 @@ impl Storage for SimStorage {
     }
 
     fn read(&self, path: &Path, offset: u64, bytes: usize) -> Result<Vec<u8>> {
+        assert!(bytes <= 4 << 30, "a real disk allocates the length of a read");
         let read = |volume: &mut Volume| {
             let rest =
                 volume.files.get(path).ok_or_else(|| not_found(path))?.bytes.get(offset as usize..).unwrap_or_default();
