@@ -19,7 +19,8 @@ fn path(folder: &Folder, name: &str) -> String {
 }
 
 fn json_of(node: &Node, arguments: &[&str]) -> Value {
-    serde_json::from_str(&done(node, &[&["-o", "json"], arguments].concat())).unwrap()
+    // Messages may follow the result, each as an object of its own.
+    serde_json::from_str(done(node, &[&["-o", "json"], arguments].concat()).lines().next().unwrap()).unwrap()
 }
 
 /// Returns the counts of a dry run: missing, different, equal, ended and extra keys.
