@@ -1,4 +1,4 @@
-//! `ctl backup`: copies the cluster into a folder or to S3, or checks such a copy.
+//! `ctl backup`: copies the cluster into a directory or to S3, or verifies such a copy.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -108,8 +108,8 @@ impl BackupArgs {
         }
     }
 
-    /// Refuses a directory that is lost with a container of our image. Other directories that will not last may be
-    /// meant as a step on the way, as in a CI job, and get a warning.
+    /// Refuses a directory that would be lost with a container of our image. Other volatile directories only cause a
+    /// warning, because they may be an intended intermediate step, as in a CI job.
     pub(super) fn check_directory(&self) -> Result<()> {
         let directory = place(&self.dir)?;
         if self.verify || self.copy_out || is_remote(&directory) {
@@ -133,7 +133,8 @@ impl BackupArgs {
         }
     }
 
-    /// Finds the mistakes in the place of a series before a job waits for the night.
+    /// Validates the location of a series, so that a scheduled job reports mistakes before it waits for its time of
+    /// day.
     pub(super) fn check_place(&self, env: &Platform) -> Result<()> {
         let context = BackupOutput::context(env, &[], self.repository(env)?);
         Ok(series::check_place(&context, &place(&self.dir)?)?)
@@ -154,7 +155,7 @@ impl BackupArgs {
     }
 }
 
-/// Returns the directories of this machine and the buckets of S3, as one repository.
+/// Returns a repository that covers both local directories and S3 buckets.
 pub(super) fn repository(env: &Platform, formats: Formats) -> Repository {
     Repository::new(Arc::new(LocalStorage::new(env.shared_disk())), Arc::new(S3::default()), formats)
 }

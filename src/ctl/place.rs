@@ -1,4 +1,5 @@
-//! Reads the argument that names the place of a backup. No error quotes a URL, since that may have a password.
+//! Parses the argument that names the location of a backup. Errors never quote a URL, because it may contain a
+//! password.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +17,7 @@ pub(super) fn bucket_and_key(path: &Path) -> Result<(&str, &str)> {
     if !bucket.starts_with(|letter: char| letter.is_ascii_alphanumeric()) || !bucket.chars().all(is_plain) {
         bail!("the URL names no valid bucket; {VALID}, and credentials and endpoint come from AWS's variables");
     }
-    // HTTP would resolve the dots, and so name another object than a listing does.
+    // HTTP would normalize such a path, and then address a different object than a listing does.
     if !key.is_empty() && key.split('/').any(|part| matches!(part, "" | "." | "..")) {
         bail!("the path in the URL has an empty part, `.` or `..`");
     }
@@ -26,7 +27,8 @@ pub(super) fn bucket_and_key(path: &Path) -> Result<(&str, &str)> {
     Ok((bucket, key))
 }
 
-/// Returns the directory or the URL that the argument `given` names. An argument that only looks like a directory is an error.
+/// Returns the directory or the URL that the argument `given` names. An unsupported URL is an error, and is never taken
+/// for a directory.
 pub(crate) fn place(given: &Path) -> Result<PathBuf> {
     if is_remote(given) {
         let url = given.to_str().context("the URL is not valid UTF-8")?;

@@ -1,4 +1,4 @@
-//! `ctl restore`: writes a backup into a cluster, or some of its keys.
+//! `ctl restore`: writes a backup, or some of its keys, into a cluster.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -98,9 +98,9 @@ impl RestoreArgs {
         }
     }
 
-    /// The selected keys; `None` for a whole restore.
+    /// Returns the selected keys, or `None` for a whole restore.
     fn selection(&self) -> Result<Option<Selection>, &'static str> {
-        // A variable that is not set must not widen the selection, or put the keys into another place.
+        // An unset shell variable must not widen the selection, or restore the keys under the wrong prefix.
         if [&self.prefix, &self.start, &self.end, &self.to_prefix].iter().any(|given| given.as_deref() == Some("")) {
             return Err("--prefix, --start, --end and --to-prefix must not be empty");
         }
@@ -186,15 +186,15 @@ pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreA
     restored.await.unwrap_or_else(|error: Error| progress::failed(&error))
 }
 
-/// The cluster into which a backup is restored. It waits as the restore does, since that cluster may have just been
-/// started.
+/// Returns the id of the target cluster. The request is retried as long as a restore's writes are, because the cluster
+/// may have just been started.
 async fn cluster_behind(env: &Platform, nodes: &[String], give_up: Duration) -> Result<u64> {
     let tool = ToolClient::new(env, nodes, give_up);
     tool.check_reachable().await?;
     Ok(tool.get::<Prophet>("/prophet").await?.cluster_id)
 }
 
-/// Returns the JSON output of a dry run for so many selected `keys` of the backup.
+/// Returns the JSON output of a dry run. `keys` is the number of selected keys in the backup.
 pub(super) fn preview_json(keys: usize, Preview { missing, different, equal, ended, extra }: Preview) -> Value {
     json!({ "keys": keys, "missing": missing, "different": different, "equal": equal, "ended": ended, "extra": extra })
 }

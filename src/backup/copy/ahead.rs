@@ -1,9 +1,9 @@
-//! Copies of the shards behind the one that a backup needs next. A page of cold data takes hundreds of disk reads, so a
-//! backup with a single request under way would leave the disks idle.
+//! Copies shards ahead of the one that the backup needs next. A page of cold data takes hundreds of disk reads, so a
+//! backup with a single request in flight would leave the disks idle.
 //!
-//! Each copy writes an unfinished file of its own, and so has one page in memory. It is a guess: it begins at a shard
-//! boundary that may be outdated, and it has one try. The backup uses it only if the files so far end exactly where it
-//! begins, and otherwise copies those keys itself.
+//! Each copy writes its own temporary file, and so holds only one page in memory. A copy is speculative: it starts at a
+//! shard boundary that may be stale, and it is not retried. The backup uses a copy only if the completed files end
+//! exactly where the copy starts, and otherwise reads those keys again.
 //!
 //! Invariant: at most [`SHARDS_AT_ONCE`] shards are read at once (test `a_backup_reads_four_shards_at_once`).
 
@@ -18,19 +18,20 @@ use std::{
 use futures_util::future::{BoxFuture, FutureExt, MaybeDone, maybe_done};
 use matrixkv_client::row_format::{escape, unescape};
 
-/// Shards that a backup reads at once, with the one that it needs next.
+/// The maximum number of shards that a backup reads concurrently, including the one that it needs next.
 pub const SHARDS_AT_ONCE: usize = 4;
 
 struct ShardCopy<'a, T, X> {
     start: Vec<u8>,
-    /// The number of its unfinished file, from 1 to [`SHARDS_AT_ONCE`].
+    /// The slot of the copy's temporary file, from 1 to [`SHARDS_AT_ONCE`].
     slot: usize,
     work: MaybeDone<BoxFuture<'a, Result<T, X>>>,
 }
 
-/// Copies that end with a `T`, or with the error `X`. They advance only while a method of this type is awaited.
+/// The speculative copies, each of which yields a `T` or an error `X`. The copies make progress only while a method of
+/// this type is awaited.
 pub(super) struct Ahead<'a, T, X> {
-    /// The first keys of the shards, as far as they are known.
+    /// The known start keys of the shards.
     pub boundaries: BTreeSet<Vec<u8>>,
     copies: Vec<ShardCopy<'a, T, X>>,
 }
@@ -40,12 +41,12 @@ impl<'a, T, X> Ahead<'a, T, X> {
         Ahead { boundaries: BTreeSet::new(), copies: Vec::new() }
     }
 
-    /// Whether a shard is known to begin at the escaped `key`.
+    /// Returns whether a shard is known to start at the escaped `key`.
     pub fn knows(&self, key: &str) -> bool {
         unescape(key).is_some_and(|key| self.boundaries.contains(&key))
     }
 
-    /// Whether a copy that has not failed begins at the escaped key `from`. Forgets the copies before that key.
+    /// Returns whether a copy that has not failed starts at the escaped key `from`. Drops the copies before that key.
     pub fn has(&mut self, from: &str) -> bool {
         let key = unescape(from).unwrap_or_default();
         self.copies.retain(|copy| {
@@ -55,8 +56,8 @@ impl<'a, T, X> Ahead<'a, T, X> {
         self.copies.iter().any(|copy| copy.start == key)
     }
 
-    /// Begins copies until `count` shards behind the escaped key `from` have one. `begin` gets the escaped first key
-    /// and a free slot.
+    /// Starts copies until `count` shards after the escaped key `from` have one. `begin` is called with the escaped
+    /// start key and a free slot.
     pub fn fill(&mut self, from: &str, count: usize, begin: impl Fn(String, usize) -> BoxFuture<'a, Result<T, X>>) {
         let key = unescape(from).unwrap_or_default();
         for start in self.boundaries.range::<[u8], _>((Bound::Excluded(&key[..]), Bound::Unbounded)) {
@@ -78,7 +79,7 @@ impl<'a, T, X> Ahead<'a, T, X> {
         Pin::new(&mut work).take_output().expect("it has ended")
     }
 
-    /// Waits for `work`, while the copies advance.
+    /// Awaits `work`, and drives the copies meanwhile.
     pub async fn beside<R>(&mut self, work: impl Future<Output = R>) -> R {
         let mut work = pin!(work);
         poll_fn(|context| {
@@ -89,12 +90,12 @@ impl<'a, T, X> Ahead<'a, T, X> {
         .await
     }
 
-    /// Waits until no copy has a request under way, or pins a view in a store for its next page.
+    /// Waits for all copies to end, so that none has a request in flight or pins a read view for its next page.
     pub async fn finish_all(&mut self) {
         poll_fn(|context| self.poll_all(context)).await;
     }
 
-    /// Gives up all copies.
+    /// Cancels all copies.
     pub fn clear(&mut self) {
         self.copies.clear();
     }

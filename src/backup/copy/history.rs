@@ -1,9 +1,9 @@
-//! The rows of a keyspace of the etcd layer that no restore needs. A restore compacts all revisions, so it needs the
-//! log only behind the mark (`Head::applied`), where the current rows may lack events. The history before the mark can
-//! be fifty times the keys.
+//! Identifies the rows of an etcd keyspace that no restore needs. A restore compacts all revisions, so it needs only
+//! the log after the applied revision (`Head::applied`), whose events the current rows may lack. The history up to that
+//! revision can be fifty times as large as the keys.
 //!
-//! Invariant: the mark is that of the head in the backup's own cut. The live head may have a later one, whose events
-//! the copied current rows lack (test `a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot`).
+//! Invariant: the applied revision comes from the head row in the backup's own snapshot. The live head may have a later
+//! one, whose events the copied rows lack (test `a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot`).
 
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::{
@@ -14,15 +14,17 @@ use matrixkv_etcd::rows::{Head, RESERVED_RANGE_START, RowKeyBuilder};
 
 /// The rows of one keyspace that a backup and a restore leave out.
 pub(crate) struct DeadRows {
-    /// All rows of the keyspace.
+    /// The range of all rows of the keyspace.
     keyspace: KeyRange,
     ranges: [KeyRange; 3],
 }
 
 impl DeadRows {
-    /// The applied log of the keyspace with this `head`, its parts, and the rows that count the applier's transactions.
+    /// Returns the dead rows of the keyspace with this `head`: the applied log, its parts, and the rows that count the
+    /// applier's transactions.
     pub fn of(rows: &RowKeyBuilder, head: &Head) -> DeadRows {
-        // A log row has its last revision in its key, and a part has the revision before its log row.
+        // The key of a log row contains its last revision, whereas the key of a part contains the revision before its
+        // log row.
         let log = KeyRange {
             start: rows.log_row_key(0).into(),
             end: rows.log_row_key(head.applied.saturating_add(1)).into(),
@@ -37,13 +39,13 @@ impl DeadRows {
         }
     }
 
-    /// Leaves out nothing, for rows that only look like a keyspace, or whose mark is not known.
+    /// Returns an empty set, for rows that only look like a keyspace, or whose applied revision is unknown.
     pub fn none(rows: &RowKeyBuilder) -> DeadRows {
         let empty = || KeyRange { start: rows.head_row_key().into(), end: rows.head_row_key().into() };
         DeadRows { keyspace: rows.keyspace_range(), ranges: [empty(), empty(), empty()] }
     }
 
-    /// Whether `key` is a row of this keyspace.
+    /// Returns whether `key` belongs to this keyspace.
     pub fn judges(&self, key: &[u8]) -> bool {
         self.keyspace.contains(key)
     }
@@ -56,7 +58,7 @@ impl DeadRows {
         self.ranges.iter().find(|range| range.contains(key))
     }
 
-    /// Lets the page after `page` begin behind the dead rows, so that no node reads them.
+    /// Moves the start of the page after `page` past the dead rows, so that no node has to read them.
     pub fn skip_after(&self, page: &mut Page) {
         let Some(Next { from, .. }) = &mut page.next else { return };
         let Some(dead) = unescape(from).and_then(|key| self.range_with(&key)) else { return };
@@ -68,14 +70,14 @@ impl DeadRows {
     }
 }
 
-/// The rows of `page` that lie in the reserved range, each with its place and its key.
+/// Returns the index and the key of each row of `page` that lies in the reserved range.
 pub(super) fn reserved_rows(page: &Page) -> Vec<(usize, Vec<u8>)> {
     let start = escape(RESERVED_RANGE_START);
     let lines = page.rows.split_terminator('\n').enumerate().filter(|(_, line)| line.starts_with(&start));
     lines.filter_map(|(place, line)| Some((place, unescape(line.split_once('\t')?.0)?))).collect()
 }
 
-/// Removes the rows at these ascending `places` from `page`.
+/// Removes the rows at the indexes `places`, which must be ascending, from `page`.
 pub(super) fn remove_rows(page: &mut Page, places: &[usize]) {
     if places.is_empty() {
         return;

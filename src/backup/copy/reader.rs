@@ -1,4 +1,4 @@
-//! Reads the pages of one shard into a file of a backup, at the rate that all readers of the backup share.
+//! Copies the pages of one shard into a backup file, within the rate limit that all readers of the backup share.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -26,21 +26,21 @@ use crate::{
 };
 
 const MB: u64 = 1 << 20;
-/// A store waits ten seconds for the next question.
+/// The longest pause between two pages. A store waits only ten seconds for the next request.
 const REST_MAX: Duration = Duration::from_secs(5);
 
-/// How fast a backup reads.
+/// The rate limit and the page size of a backup.
 #[derive(Clone, Copy)]
 pub struct Pace {
-    /// Megabytes a second at the most.
+    /// The maximum rate, in megabytes per second.
     pub rate: Option<u64>,
-    /// Bytes of a page, up to [`export::BYTES_MAX`].
+    /// The size of a page, at most [`export::BYTES_MAX`].
     pub page_bytes: u32,
 }
 
 impl Pace {
-    /// A low rate allows only the pages of one second at once. Each reader would otherwise have to rest for longer than
-    /// [`REST_MAX`].
+    /// Returns how many shards may be read concurrently: at most as many as the rate allows pages per second. With
+    /// more, each reader would have to pause for longer than [`REST_MAX`].
     pub(super) fn shards_at_once(self) -> usize {
         let pages_a_second = self.rate.map_or(u64::MAX, |rate| rate * MB / u64::from(self.page_bytes.max(1)));
         pages_a_second.clamp(1, SHARDS_AT_ONCE as u64) as usize
@@ -54,7 +54,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    /// Counts a page. Gives the time for which its reader must rest, if there is a rate.
+    /// Counts a page, and returns how long its reader must pause, or `None` without a rate limit.
     fn count(&mut self, bytes: usize, pace: Pace, now: Instant) -> Option<Duration> {
         self.bytes += bytes as u64;
         self.due = self.due.max(now) + Duration::from_secs_f64(bytes as f64 / (pace.rate? * MB) as f64);
@@ -62,7 +62,7 @@ impl Meter {
     }
 }
 
-/// Reads pages from one node, in one cut or without any.
+/// Reads pages from one node, optionally from a consistent snapshot.
 #[derive(Clone)]
 pub(super) struct Reader<'a> {
     pub env: &'a Platform,
@@ -73,7 +73,7 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// One try to copy the shard that begins where `before` ends, into the unfinished file `slot`.
+    /// Makes one attempt to copy the shard that starts where `before` ends, into the temporary file for `slot`.
     pub async fn copy_ahead(
         self,
         before: Backup,
@@ -101,7 +101,7 @@ impl<'a> Reader<'a> {
         if let Some(changes) = &mut changes {
             changes.begin_file(from)?;
         }
-        // All pages of a shard show one moment, and so have the same stamp.
+        // All pages of a shard come from one read view, so they have the same stamp.
         if let Some(stamp) = page.stamp {
             writer.add_stamp(stamp)?;
         }
@@ -123,7 +123,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Removes the [dead rows](super::history) from a page of a cut. `known` has those of the last keyspace.
+    /// Removes the [dead rows](super::history) from a page of a snapshot. `known` caches those of the last keyspace
+    /// seen.
     async fn drop_dead_rows(&self, page: &mut Page, known: &mut Option<DeadRows>) -> Result<()> {
         let mut places = Vec::new();
         for (place, key) in reserved_rows(page) {
@@ -142,9 +143,9 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// The head lies behind the log, so it is read out of turn.
+    /// Returns the dead rows of a keyspace. The head row sorts after the log, so it is fetched with a separate request.
     async fn dead_rows(&self, rows: &RowKeyBuilder) -> Result<DeadRows> {
-        // Without the reservation these are the keys of a client.
+        // Unless the range is reserved, these rows are ordinary keys of a client.
         if self.value(RESERVED_RANGE_START).await?.is_none_or(|value| value != RESERVED_RANGE_MARKER_VALUE) {
             return Ok(DeadRows::none(rows));
         }
@@ -152,7 +153,7 @@ impl<'a> Reader<'a> {
         Ok(head.map_or_else(|_| DeadRows::none(rows), |head| DeadRows::of(rows, &head)))
     }
 
-    /// The value of `key` in the cut.
+    /// Returns the value of `key` in the snapshot.
     async fn value(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let key = escape(key);
         let page = Reader { pace: Pace { page_bytes: 1, ..self.pace }, ..self.clone() }.page(&key, None).await?;
@@ -160,10 +161,11 @@ impl<'a> Reader<'a> {
         Ok(first.filter(|(found, _)| *found == key).and_then(|(_, value)| unescape(value)))
     }
 
-    /// Asks for a page. `cut` is empty, or the parameter that names a cut.
+    /// Requests a page. `snapshot_query` is the query parameter that names the snapshot, or is empty.
     async fn export(&self, from: &str, view: Option<&str>, cut: &str) -> Result<Answer, RequestError> {
         let bytes_max = self.pace.page_bytes;
-        // The rows of a keyspace fit together only if they are of one moment.
+        // Request the etcd rows only from a snapshot, because the rows of a keyspace must be consistent with each
+        // other.
         let header = (!cut.is_empty()).then_some(ETCD_ROWS_HEADER);
         let path = export::page_request_path(from, view, bytes_max) + cut;
         if path.len() > PATH_BYTES_MAX {
@@ -173,7 +175,7 @@ impl<'a> Reader<'a> {
         self.client.request("GET", &path, header, &[]).await
     }
 
-    /// Reads a page, and waits as long as the rate demands.
+    /// Reads a page, and then pauses as long as the rate limit requires.
     pub async fn page(&self, from: &str, view: Option<&str>) -> Result<Page> {
         let cut =
             self.snapshot.as_deref().map_or_else(String::new, |cut| format!("&{}", export::snapshot_parameter(cut)));

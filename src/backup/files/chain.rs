@@ -1,5 +1,5 @@
-//! Chains of backups: a full backup, and increments of which each builds on the one before it. A chain is found and
-//! checked as a whole before any of its rows is used.
+//! Chains of backups: a full backup, followed by increments that each build on the previous backup. The whole chain is
+//! located and checked before any of its rows is used.
 
 use std::path::{Path, PathBuf};
 
@@ -10,22 +10,22 @@ use crate::{Error, ErrorKind, Repository, Result};
 const CHAIN_MAX: usize = 500;
 
 impl Backup {
-    /// Opens the complete backup in `dir`, with those on which it builds. An error names a corrupt file or a missing
-    /// link.
+    /// Opens the complete backup in `dir` and the backups on which it builds. An error names the corrupt file or the
+    /// missing base.
     pub fn open(repository: &Repository, dir: &Path) -> Result<Backup> {
         Backup::open_chain(repository, &[dir.into()], &mut |_| {})
     }
 
-    /// Opens the backup in the last of `dirs`. The others precede it in its chain, the oldest first. Still earlier
-    /// backups are looked for beside their increments, and where they were made. `before_reading` is called for each
+    /// Opens the backup in the last of `dirs`. The other directories precede it in its chain, oldest first. Any earlier
+    /// base is looked for next to its increment, and then at its original path. `before_reading` is called for each
     /// directory.
     pub(crate) fn open_chain(
         repository: &Repository,
         dirs: &[PathBuf],
         before_reading: &mut dyn FnMut(&Path),
     ) -> Result<Backup> {
-        // An increment records the whole path of its base. The name of the directory must be the last part of that
-        // path, also for `.` and for a link such as `latest`.
+        // Resolve the paths, because an increment records the full path of its base. That path must end in the real
+        // name of the directory, even if the user gave `.` or a symlink such as `latest`.
         let mut named = dirs.iter().rev().map(|dir| repository.storage(dir).resolve(dir));
         let last_dir = named.next().ok_or_else(|| Error::refused("no backup is named"))?;
         before_reading(&last_dir);
@@ -52,7 +52,7 @@ impl Backup {
         Ok(last)
     }
 
-    /// Returns the link to this backup, for one more increment.
+    /// Returns the link that a new increment on this backup records. Fails if the chain is at its maximum length.
     pub(crate) fn link(&self) -> Result<Link> {
         if self.earlier.len() + 1 >= CHAIN_MAX {
             let dir = self.folder.display();
@@ -76,7 +76,7 @@ fn find_base(increment: &Backup, link: &Link, before_reading: &mut dyn FnMut(&Pa
             Err(error) => errors.push(error),
         }
     }
-    // The base is lost only if no place that may have it has merely failed to be read.
+    // Prefer an error that does not prove loss: the base may still exist in a location that could not be read.
     let cause = errors.into_iter().min_by_key(Error::proves_loss).unwrap_or_else(|| {
         let message = "it is neither there nor beside the increment. Name the folders of the chain, the oldest first; \
                        `ctl backup` takes each earlier one with --since";

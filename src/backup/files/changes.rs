@@ -1,8 +1,8 @@
-//! Turns the pages of an export into the lines of a backup's file: all rows, or those that differ from an earlier
-//! backup. Keys, values and TTLs are compared, since revisions can repeat after a restore.
+//! Converts the pages of an export into the lines of a backup file: either all rows, or only those that differ from a
+//! base backup. The comparison uses keys, values and TTLs, because revisions can repeat after a restore.
 //!
-//! A backup has the rest of each TTL, which is shorter in every later one. So an increment notes by how much, once for
-//! all neighbouring keys that have aged alike:
+//! A backup stores the remaining TTL of each key, which is shorter in every later backup. To avoid repeating these
+//! keys, an increment records the difference once for each run of adjacent keys that have aged equally:
 //!
 //! ```text
 //! earlier backup    a=1 (60 s)   b=2 (90 s)   c=3   d=4
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{Error, Result};
 
-/// The rows of a page, each with the rest of its TTL in milliseconds.
+/// Returns the rows of a page, each with its remaining TTL in milliseconds.
 fn rows_of(page: &Page) -> impl Iterator<Item = (&str, Option<u64>)> {
     let mut ttls = page.ttls.iter().peekable();
     let lines = page.rows.split_terminator('\n').enumerate();
@@ -39,20 +39,20 @@ pub(crate) fn add_row(text: &mut String, line: &str, millis: Option<u64>) {
     text.push('\n');
 }
 
-/// The lines of a full backup for `page`.
+/// Returns the lines that a full backup stores for `page`.
 pub(crate) fn all_rows(page: &Page) -> String {
     let mut text = String::with_capacity(page.rows.len());
     rows_of(page).for_each(|(line, millis)| add_row(&mut text, line, millis));
     text
 }
 
-/// Compares pages with an earlier backup.
+/// Compares exported pages with a base backup.
 pub(crate) struct Changes<'a> {
     base: &'a Backup,
     rows: Rows<'a>,
-    /// The escaped key at which `rows` stand, if that is the end of a file.
+    /// The escaped key at which `rows` is positioned, if the last file was completed there.
     position: Option<String>,
-    /// The last time after [`AGED`] in this file.
+    /// The value of the last [`AGED`] line in the current file.
     aged: i64,
 }
 
@@ -61,8 +61,8 @@ impl<'a> Changes<'a> {
         Changes { base, rows: Rows::new(base, &[]), position: Some(String::new()), aged: 0 }
     }
 
-    /// A file begins at the escaped key `start`. Unless the last file ended there, the earlier backup's files with
-    /// that key are read from their beginning.
+    /// Starts a file at the escaped key `start`. Unless the previous file ended there, the base's files that contain
+    /// this key are read again from their beginning.
     pub fn begin_file(&mut self, start: &str) -> Result<()> {
         if self.position.take().as_deref() != Some(start) {
             self.rows = Rows::new(self.base, &unescaped(start)?);
@@ -71,7 +71,7 @@ impl<'a> Changes<'a> {
         Ok(())
     }
 
-    /// The lines of an increment for the next `page` of the file.
+    /// Returns the lines that an increment stores for the next `page` of the file.
     pub fn of_page(&mut self, page: &Page) -> Result<String> {
         let mut text = String::new();
         for (line, millis) in rows_of(page) {
@@ -84,7 +84,7 @@ impl<'a> Changes<'a> {
             match (earlier.filter(|(_, entry)| entry.value == value).map(|(_, entry)| entry.millis), millis) {
                 (Some(None), None) => {}
                 (Some(Some(before)), Some(now)) => {
-                    // It is negative after a renewal. No TTL comes near the limit of the type.
+                    // The difference is negative if the TTL was renewed. No TTL is large enough to overflow.
                     let aged = before as i64 - now as i64;
                     if std::mem::replace(&mut self.aged, aged) != aged {
                         writeln!(text, "{AGED}{aged}ms {escaped_key}").expect("a string takes all text");
@@ -95,13 +95,13 @@ impl<'a> Changes<'a> {
         }
         if page.next.is_none() {
             self.add_deletions(&mut text, &unescaped(&page.end)?)?;
-            // The end of all keys is written as their beginning is.
+            // An empty end means the end of all keys, and must not be mistaken for the empty start key.
             self.position = Some(page.end.clone()).filter(|end| !end.is_empty());
         }
         Ok(text)
     }
 
-    /// The cluster has none of the earlier backup's next keys before `end`, which is empty for the end of all keys.
+    /// Records the base's remaining keys before `end` as deleted. An empty `end` means the end of all keys.
     fn add_deletions(&mut self, text: &mut String, end: &[u8]) -> Result<()> {
         while let Some((key, _)) = self.rows.next_if(|key| end.is_empty() || key < end)? {
             writeln!(text, "{DELETED}{}", escape(&key)).expect("a string takes all text");
@@ -128,8 +128,8 @@ mod tests {
         storage::temporary_repository,
     };
 
-    /// Saves `pairs` in shards with these `boundaries`. Two shards in three are tried twice: as after a lost answer, or
-    /// after an export that broke off before its last page.
+    /// Saves `pairs` in shards with the given `boundaries`. Two of every three shards are copied twice, as happens
+    /// after a lost response, or after an export that fails before its last page.
     fn save(
         repository: &Repository,
         folder: &Path,

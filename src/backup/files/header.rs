@@ -1,4 +1,4 @@
-//! The first lines of a backup's file, which tell its cluster and its base without a read of its rows.
+//! The first lines of a backup file, which identify its cluster and its base without reading its rows.
 
 use std::path::Path;
 
@@ -11,25 +11,25 @@ use super::{
 };
 use crate::{Repository, Result};
 
-/// Bytes of one read. Only a long key at the end of a shard needs a second one.
+/// The size of one read. A second read is needed only if the shard's range has a long key.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// The beginning of a file. No checksum has covered it.
+/// The header of a backup file. Its content has not been verified against the file's checksum.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Header {
-    /// The number of its cluster, unless an early build has made it.
+    /// The cluster id. Early releases do not record it.
     pub cluster: Option<u64>,
     /// The base of an increment.
     pub since: Option<Link>,
 }
 
 impl Header {
-    /// Whether the file with this name is one of an increment.
+    /// Returns whether the file with this name belongs to an increment.
     pub fn is_of_increment(name: &str) -> bool {
         name.ends_with(EXTENSION_OF_INCREMENT)
     }
 
-    /// `None` if the file does not begin as its name demands.
+    /// Reads the header, or returns `None` if the file does not begin as its extension requires.
     pub fn read(repository: &Repository, path: &Path) -> Result<Option<Header>> {
         let mut lines = Lines::new(repository, path, PIECE_BYTES);
         let mut after = |start: &str| {

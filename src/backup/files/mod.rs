@@ -1,4 +1,5 @@
-//! The text of a backup's files: how [`parts`] writes and checks them, and how [`rows`] merges a [`chain`] of them.
+//! The text format of backup files. [`writer`] writes them, [`parts`] validates them, and [`rows`] merges a [`chain`]
+//! of backups.
 
 mod chain;
 pub mod changes;

@@ -1,5 +1,5 @@
-//! What a file of a backup says about itself, and the sums that it really has. The file is read in pieces, so its size
-//! does not matter.
+//! Collects the comments of a backup file, and computes its actual checksums. The file is read in pieces, so memory use
+//! does not depend on its size.
 
 use std::path::Path;
 
@@ -11,14 +11,14 @@ use super::{
 };
 use crate::{Repository, Result};
 
-/// Bytes of one read.
+/// The size of one read.
 const PIECE_BYTES: usize = 4 << 20;
 
-/// A file without its keys. The sums cover all before its last line.
+/// A summary of a file, without its keys. The checksums cover everything before the last line.
 pub(super) struct Outline {
-    /// The comments that are about no single key, with their line ends.
+    /// The comments that do not refer to a single key, with their line terminators.
     pub comments: String,
-    /// The last line that is not blank, and what follows it.
+    /// The last non-blank line, and any blank lines after it.
     pub last: String,
     pub rows: usize,
     pub sum: crc32fast::Hasher,
@@ -27,7 +27,8 @@ pub(super) struct Outline {
 }
 
 impl Outline {
-    /// `seed` is the digest of the files before this one. `None` if the file is not text that begins with a comment.
+    /// Reads the file at `path`. `seed` is the digest of the preceding files. Returns `None` unless the file is text
+    /// that begins with a comment.
     pub fn read(repository: &Repository, path: &Path, seed: u64) -> Result<Option<Outline>> {
         let mut outline = Outline {
             comments: String::new(),

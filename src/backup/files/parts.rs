@@ -1,13 +1,15 @@
-//! The files of a backup. Each has the rows of one shard, as [`matrixkv_client::row_format`] writes them. Its first
-//! line names the range of its keys; its last line has the number of rows and a checksum. Comments name the cluster,
-//! the cut, the TTLs and their stamp. The last file has the users and settings too, so no copy of the keys can lose
-//! them unnoticed.
+//! The files of a backup. Each file holds the rows of one shard in the [`matrixkv_client::row_format`]. The first line
+//! names the key range, and the last line has the row count and a checksum. Comments record the cluster, the consistent
+//! snapshot, the TTLs and their stamp. The last file also holds the users and settings, so that a copy of the keys
+//! cannot lose them unnoticed.
 //!
-//! A file gets its name when it is complete, and begins where the one before it ends. So the files of a folder are
-//! always the beginning of a backup, and all of it if the last one ends at the end of all keys.
+//! A file gets its final name only when it is complete, and its range begins where that of the previous file ends. The
+//! files of a directory are therefore always a prefix of a backup. The backup is complete if the last range extends to
+//! the end of all keys.
 //!
-//! The files of an increment have [changes](super::changes) to an earlier backup, and name it by a digest of its files.
-//! They have another extension and one more line in front, so an older build finds no backup there, and loads no file.
+//! The files of an increment hold the [changes](super::changes) since a base backup, which they identify by a digest of
+//! its files. An increment's files have a different extension and an extra first line, so that an older release neither
+//! takes them for a backup nor loads one of them.
 
 use std::path::{Path, PathBuf};
 
@@ -26,37 +28,37 @@ use super::{
 };
 use crate::{BackupSize, Error, ErrorKind, NewFile, Repository, Result, copy::SHARDS_AT_ONCE, storage::Hold};
 
-/// The last line begins with this.
+/// The prefix of the last line.
 pub(crate) const LAST_LINE: &str = "# end";
-/// The cluster's id follows. Older builds wrote no comments between the first line and the last.
+/// The prefix of the cluster id. Early releases wrote no comments between the first line and the last.
 pub(crate) const CLUSTER: &str = "# cluster ";
-/// The id of the cut follows, whose moment the rows show.
+/// The prefix of the id of the consistent snapshot from which the rows were read.
 const CUT: &str = "# cut ";
-/// [`Metadata`] follows, as JSON.
+/// The prefix of the [`Metadata`], as JSON.
 pub(crate) const METADATA: &str = "# metadata ";
-/// Only in backups of early releases: the cluster exported no TTLs.
+/// Marks a backup of an early release whose cluster exported no TTLs.
 const UNTIMED: &str = "# without lifetimes";
-/// Only in backups of early releases: the cluster had users, but did not export them.
+/// Marks a backup of an early release whose cluster had users, but did not export them.
 const PROTECTED: &str = "# protected";
-/// The number of the etcd layer's rows in the range of the file follows. They are the last ones.
+/// The prefix of the number of etcd rows in the file's range. These rows sort after all others.
 const ETCD_ROWS: &str = "# etcd rows ";
-/// The cluster has reserved the range of the etcd layer, and the backup has left that out.
+/// Marks a backup that omits the range which its cluster has reserved for the etcd layer.
 const WITHOUT_ETCD: &str = "# without etcd";
 
 /// The first line of each file of an increment.
 pub const INCREMENT: &str = "# matrixkv increment";
-/// A [`Link`] follows, as JSON.
+/// The prefix of a [`Link`], as JSON.
 pub(crate) const SINCE: &str = "# since ";
-/// The number of keys in the range of an increment's file follows, with those that have not changed.
+/// The prefix of the number of keys in the range of an increment's file, including unchanged keys.
 const KEYS: &str = "# keys ";
 
 const EXTENSION: &str = ".rows";
 pub(crate) const EXTENSION_OF_INCREMENT: &str = ".changes";
-/// The file that a backup locks in its folder while it is written.
+/// The file that is locked while a backup is written into its directory.
 pub const LOCK: &str = "lock";
 
-/// The name of a file until it is complete. Slot 0 is for the next file, and the others are for copies
-/// [ahead](crate::copy) of it.
+/// Returns the temporary name of a file that is being written. Slot 0 is for the next file, and the other slots are for
+/// shards that are [copied ahead](crate::copy).
 fn unfinished(slot: usize) -> String {
     if slot == 0 { "unfinished".into() } else { format!("unfinished-{slot}") }
 }
@@ -65,53 +67,55 @@ fn is_unfinished(name: &str) -> bool {
     (0..=SHARDS_AT_ONCE).any(|slot| name == unfinished(slot))
 }
 
-/// The backup on which an increment builds.
+/// A reference from an increment to its base backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Link {
     /// See [`Backup::digest()`].
     pub digest: u64,
-    /// Its folder when the increment was made.
+    /// The directory of the base when the increment was made.
     pub folder: String,
 }
 
-/// The complete files of a folder.
+/// A backup, as described by the complete files in its directory.
 pub struct Backup {
     pub(crate) repository: Repository,
     pub(crate) folder: PathBuf,
     pub(crate) files: Vec<PathBuf>,
     /// The escaped first key of each file.
     pub(crate) starts: Vec<String>,
-    /// The bytes of each file.
+    /// The size of each file.
     pub(crate) sizes: Vec<u64>,
-    /// A hash of the files that were read. An increment's files have the digest of its link, so it covers the chain.
+    /// A hash of the files that were read. An increment's files contain the digest of its base, so the hash covers the
+    /// whole chain.
     pub(crate) digest: u64,
-    /// The link of an increment.
+    /// The link to the base, if this backup is an increment.
     pub(crate) since: Option<Link>,
-    /// The backups on which an increment builds, the full one first, once they are found.
+    /// The backups on which an increment builds, starting with the full backup. The list is empty until the chain is
+    /// opened.
     pub(crate) earlier: Vec<Backup>,
-    /// The escaped end of their keys, where the next file begins; empty at the end of all keys.
+    /// The escaped end of the last file's range, where the next file begins. An empty end means the end of all keys.
     pub(crate) end: String,
-    /// The number of keys; in an increment also those that have not changed.
+    /// The number of keys. An increment also counts unchanged keys.
     pub rows: usize,
-    /// Those of `rows` that belong to the etcd layer, with the row that reserves its range.
+    /// The number of `rows` that belong to the etcd layer, including the row that reserves its range.
     pub(crate) etcd_rows: usize,
     pub(crate) lacks_etcd_rows: bool,
-    /// The bytes of its own files.
+    /// The total size of this backup's own files, without its bases.
     pub bytes: u64,
     pub(crate) cluster: Option<u64>,
-    /// The cut, if all files are of one.
+    /// The id of the consistent snapshot, if all files were read from the same one.
     pub(crate) cut: Option<String>,
-    /// The highest [stamp](crate::Entry::stamp) of its files.
+    /// The highest [stamp](crate::Entry::stamp) among the files.
     pub(crate) stamp: Option<u64>,
     pub(crate) metadata: Option<Metadata>,
     /// Whether the cluster has users that the backup lacks.
     pub(crate) lacks_users: bool,
     lacks_ttls: bool,
-    /// The files that hold back the pruning of this backup while it is read.
+    /// The marks that prevent pruning of this backup while it is read.
     pub(crate) read_marks: Vec<Hold>,
 }
 
-/// Creates the folder if it is missing, and locks it. Two backups at once would write into one file.
+/// Creates `dir` if it is missing, and locks it. Two concurrent backups would otherwise write to the same file.
 pub(crate) fn lock(repository: &Repository, dir: &Path) -> Result<Box<dyn Lock>> {
     repository.lock(&dir.join(LOCK), &is_made_by_backup).map_err(|error| match error.kind() {
         ErrorKind::Locked => error.with_message(format_args!("another backup into {} is under way", dir.display())),
@@ -119,17 +123,17 @@ pub(crate) fn lock(repository: &Repository, dir: &Path) -> Result<Box<dyn Lock>>
     })
 }
 
-/// Whether `name` is that of a complete file of a backup.
+/// Returns whether `name` is the name of a complete backup file.
 pub fn is_file_of_backup(name: &str) -> bool {
     extension_of(name).is_some()
 }
 
-/// Whether a backup makes a file with this name in its folder.
+/// Returns whether a backup may create a file with this name in its directory.
 pub fn is_made_by_backup(name: &str) -> bool {
     is_file_of_backup(name) || name == LOCK || is_unfinished(name)
 }
 
-/// The extension of a backup's file; `None` for another file.
+/// Returns the extension of a backup file, or `None` for any other file.
 fn extension_of(name: &str) -> Option<&'static str> {
     let fits = |extension: &&str| name.strip_suffix(extension).is_some_and(|stem| stem.parse::<u64>().is_ok());
     [EXTENSION, EXTENSION_OF_INCREMENT].into_iter().find(fits)
@@ -139,11 +143,11 @@ pub(crate) fn corrupt_file(path: &Path) -> Error {
     Error::corrupt(format_args!("{} is damaged, or does not follow the file before it", path.display()))
 }
 
-/// The remedy for a backup that was complete. New files would show another moment, and no increment would fit them.
+/// The advice for a backup that was once complete. Copying the lost files again would capture a later state, which no
+/// existing increment would match.
 const PUT_BACK: &str = "put it back from a copy";
 
 impl Backup {
-    /// A backup without files.
     fn empty(repository: &Repository, dir: &Path) -> Backup {
         Backup {
             repository: repository.clone(),
@@ -169,7 +173,7 @@ impl Backup {
         }
     }
 
-    /// The complete files in `dir`, without the backups on which they may build. An error names a damaged file.
+    /// Opens the complete backup in `dir` without its bases. An error names the corrupt or missing file.
     pub(crate) fn open_alone(repository: &Repository, dir: &Path) -> Result<Backup> {
         Backup::open_whole(repository, dir, |backup| {
             let since = backup.since.as_ref().map_or_else(String::new, |link| format!(" --since {}", link.folder));
@@ -177,7 +181,8 @@ impl Backup {
         })
     }
 
-    /// As [`Self::open_alone`] for a backup on which an increment builds. It cannot have been interrupted.
+    /// Opens the base of an increment, like [`Self::open_alone`]. A base was complete once, so the error does not
+    /// suggest resuming it.
     pub(crate) fn open_link(repository: &Repository, dir: &Path) -> Result<Backup> {
         Backup::open_whole(repository, dir, |_| String::new())
     }
@@ -200,12 +205,12 @@ impl Backup {
         }
     }
 
-    /// The part of a backup that `dir` has, in order to continue it.
+    /// Reads the files that `dir` has so far, in order to resume the backup.
     pub(crate) fn begun(repository: &Repository, dir: &Path) -> Result<Backup> {
         Backup::read_files(repository, dir, "put it back, or remove it and all after it")
     }
 
-    /// The `remedy` is for a file that is missing or damaged.
+    /// Reads and validates the files in `dir`. `remedy` is appended to the error for a missing or corrupt file.
     fn read_files(repository: &Repository, dir: &Path, remedy: &str) -> Result<Backup> {
         let mut backup = Backup::empty(repository, dir);
         let names = repository.names(dir)?;
@@ -232,42 +237,43 @@ impl Backup {
         Ok(backup)
     }
 
-    /// The folders of the chain that ends in this backup, the full backup first.
+    /// Returns the directories of the chain that ends in this backup, starting with the full backup.
     pub fn folders(&self) -> Vec<&Path> {
         self.earlier.iter().chain([self]).map(|backup| backup.folder.as_path()).collect()
     }
 
-    /// The number of its cluster, unless an early build has made it.
+    /// Returns the cluster id. Early releases do not record it.
     pub fn cluster(&self) -> Option<u64> {
         self.cluster
     }
 
-    /// The hash by which an increment names this backup, once it was opened.
+    /// Returns the hash by which an increment identifies this backup. The hash is valid only for a backup that was
+    /// opened from storage.
     pub fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// The number of files.
+    /// Returns the number of files, one for each shard.
     pub fn shards(&self) -> usize {
         self.files.len()
     }
 
-    /// The cut that all files show.
+    /// Returns the id of the consistent snapshot, if all files were read from the same one.
     pub fn cut(&self) -> Option<ConsistentSnapshotId> {
         self.cut.as_ref()?.parse().ok()
     }
 
-    /// Makes a restore give each key the TTL that it had left in the backup, however old that is.
+    /// Makes a restore give each key the TTL that it had left in the backup, regardless of the backup's age.
     pub fn keep_ttls(&mut self) {
         self.stamp = None;
     }
 
-    /// Whether all files show one moment.
+    /// Returns whether all files were read from the same consistent snapshot.
     pub fn is_of_one_moment(&self) -> bool {
         self.cut.is_some()
     }
 
-    /// The number of the keys of clients.
+    /// Returns the number of keys, excluding the rows of the etcd layer.
     pub fn keys(&self) -> usize {
         self.rows - self.etcd_rows
     }
@@ -282,17 +288,17 @@ impl Backup {
         }
     }
 
-    /// The end of the keys of clients; empty for the end of all keys.
+    /// Returns the exclusive end of the keys outside the etcd layer. An empty end means the end of all keys.
     pub(crate) fn end_of_keys(&self) -> &'static [u8] {
         if self.etcd_rows > 0 { RESERVED_RANGE_START } else { &[] }
     }
 
-    /// Whether it has keyspaces of the etcd layer that can be restored.
+    /// Returns whether the backup has etcd keyspaces that can be restored.
     pub fn has_keyspaces(&self) -> bool {
         self.etcd_rows > 1 && self.is_of_one_moment()
     }
 
-    /// A sentence for each part of its cluster that the backup lacks, or has in an older state.
+    /// Returns a warning for each part of the cluster that the backup lacks, or has in an outdated state.
     pub fn gaps(&self) -> Vec<&'static str> {
         let gaps = [
             (
@@ -317,13 +323,13 @@ impl Backup {
         gaps.into_iter().filter_map(|(is_there, gap)| is_there.then_some(gap)).collect()
     }
 
-    /// A stand-in for this backup as it will be when its files end at the escaped key `end`. It serves only to begin
-    /// a [`Writer`] there.
+    /// Returns a placeholder for this backup as it will be once its files reach the escaped key `end`. The placeholder
+    /// serves only to start a [`Writer`](super::writer::Writer) at that key.
     pub(crate) fn continued_to(&self, end: String) -> Backup {
         Backup { since: self.since.clone(), end, ..Backup::empty(&self.repository, &self.folder) }
     }
 
-    /// An increment on this backup whose only file is a [run](crate::points) of its points.
+    /// Returns an increment on this backup whose only file is a sorted run of [folded points](crate::points).
     pub(crate) fn run_on(&self, scratch: &Repository, path: PathBuf) -> Backup {
         Backup {
             files: vec![path],
@@ -335,7 +341,8 @@ impl Backup {
         }
     }
 
-    /// Makes the rows of this new increment readable through `base`, without reading that chain's files again.
+    /// Attaches the chain of `base` to this new increment, so that its rows can be read without validating the chain's
+    /// files again.
     pub(crate) fn attach_to(&mut self, base: &Backup) {
         let link = |backup: &Backup| Backup {
             files: backup.files.clone(),
@@ -351,9 +358,9 @@ impl Backup {
         !self.files.is_empty() && self.end.is_empty()
     }
 
-    /// Removes the files, the last one first: after a crash the others are still the beginning of a backup.
+    /// Removes the files in reverse order, so that a crash leaves a valid prefix of the backup.
     pub(crate) fn discard(&mut self) -> Result<()> {
-        // In a storage without locks another backup may have continued these files, and reported them as complete.
+        // On storage without locks, another backup may have continued these files and reported them as complete.
         if self.repository.names(&self.folder)?.iter().filter(|name| is_file_of_backup(name)).count() > self.files.len()
         {
             return Err(Error::refused(format_args!("another backup into {} has added files", self.folder.display())));
@@ -369,7 +376,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Notes the cut of the next file.
+    /// Records the snapshot of the next file. The backup stays consistent only if all files have the same snapshot.
     fn add_cut(&mut self, cut: Option<&str>) {
         self.cut = cut.filter(|_| self.files.is_empty() || self.cut.as_deref() == cut).map(String::from);
     }
@@ -382,7 +389,7 @@ impl Backup {
         self.folder.join(format!("{:06}{extension}", self.files.len() + 1))
     }
 
-    /// Takes the next file; `None` unless it is sound and follows the others.
+    /// Adds the next file. Returns `None` if the file is corrupt or does not follow the previous one.
     fn add(&mut self, file: Outline) -> Option<()> {
         let (rows, sum) = file.last.trim_end().strip_prefix(LAST_LINE)?.trim_start().split_once(' ')?;
         let of_increment = file.comments.strip_prefix(INCREMENT).and_then(|rest| rest.strip_prefix('\n'));
@@ -402,7 +409,7 @@ impl Backup {
         self.starts.push(std::mem::replace(&mut self.end, end.to_owned()));
         self.sizes.push(file.bytes);
         self.bytes += file.bytes;
-        // A copy of the file may have lost its last line end, and is sound all the same.
+        // The digest excludes the last line, because a copy of the file that has lost its final newline is still valid.
         self.digest = file.digest.digest();
         let since: Option<Link> = after(SINCE).map(serde_json::from_str).transpose().ok()?;
         let digest = |link: &Option<Link>| link.as_ref().map(|link| link.digest);
@@ -414,35 +421,35 @@ impl Backup {
     }
 }
 
-/// Writes a file of the rows of one shard. It gets its name in the end.
+/// Writes the rows of one shard into a temporary file, which gets its final name in [`Self::finish`].
 pub(crate) struct Writer {
     file: Box<dyn NewFile>,
-    /// The name of the file until it is complete.
+    /// The temporary name of the file.
     name: String,
     length: u64,
     sum: crc32fast::Hasher,
-    /// The rows in the file, and the keys in its range.
+    /// The number of rows in the file, and of keys in its range. The two differ in an increment.
     rows: usize,
     keys: usize,
     etcd_rows: usize,
-    /// Whether this file has passed the row that reserves the range of the etcd layer.
+    /// Whether the writer has seen the row that reserves the range of the etcd layer.
     is_in_etcd_rows: bool,
     cluster: u64,
     cut: Option<String>,
     stamp: Option<u64>,
-    /// The escaped first key of its range.
+    /// The escaped start of the file's range.
     start: String,
-    /// The escaped end of its keys.
+    /// The escaped end of the file's range.
     pub end: String,
 }
 
 impl Writer {
-    /// Begins the next file of `backup`, for the keys of `cluster` up to `end`.
+    /// Starts the next file of `backup`, for the keys of `cluster` up to `end`.
     pub fn new(backup: &Backup, cluster: u64, cut: Option<&str>, end: &str) -> Result<Self> {
         Writer::in_slot(0, backup, cluster, cut, end)
     }
 
-    /// As [`Self::new`], in the unfinished file with this number.
+    /// Starts a file like [`Self::new`], under the temporary name for `slot`.
     pub fn in_slot(slot: usize, backup: &Backup, cluster: u64, cut: Option<&str>, end: &str) -> Result<Self> {
         let name = unfinished(slot);
         let file = backup.repository.create_text(&backup.folder.join(&name), &backup.next_path(backup.extension()))?;
@@ -480,14 +487,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the stamp of the shard. It comes before the rows, so that `ctl load` can read the file alone.
+    /// Writes the shard's stamp. The stamp must precede the rows, so that `ctl load` can read the file on its own.
     pub fn add_stamp(&mut self, stamp: u64) -> Result<()> {
         assert!(self.keys == 0 && self.stamp.is_none(), "a stamp follows rows or another stamp");
         self.stamp = Some(stamp);
         self.write(&stamp_line(self.stamp))
     }
 
-    /// Adds the lines for a page with so many `keys`.
+    /// Appends the `lines` for a page that covers `keys` keys.
     pub fn add(&mut self, lines: &str, keys: usize) -> Result<()> {
         self.rows += lines.lines().filter(|line| !line.starts_with('#')).count();
         self.keys += keys;
@@ -503,11 +510,12 @@ impl Writer {
         }
     }
 
-    /// Makes the file durable under its name, and adds it to `backup`. The last file gets the users and settings.
+    /// Makes the file durable under its final name, and adds it to `backup`. The caller passes `metadata` for the last
+    /// file.
     pub fn finish(mut self, backup: &mut Backup, metadata: Option<Metadata>) -> Result<()> {
         assert!(self.start == backup.end, "a file does not begin where the backup ends");
         if backup.etcd_rows > 0 {
-            // An earlier file has the row that reserves the range of the etcd layer.
+            // An earlier file has the row that reserves the etcd range, so all keys of this file belong to that range.
             self.etcd_rows = self.keys;
         }
         let json = metadata.as_ref().map(|metadata| serde_json::to_string(metadata).expect("the metadata are JSON"));
@@ -520,7 +528,8 @@ impl Writer {
         self.write(&comments.into_iter().flatten().collect::<String>())?;
         self.write(&format!("{LAST_LINE} {} {:08x}\n", self.rows, self.sum.clone().finalize()))?;
         if self.end.is_empty() {
-            // Unused copies go before the last file gets its name, since no command continues a complete backup.
+            // Remove unused temporary files before the last file gets its name, because no command resumes a complete
+            // backup.
             for name in backup.repository.names(&backup.folder)? {
                 if is_unfinished(&name) && name != self.name {
                     backup.repository.remove(&backup.folder.join(name))?;
@@ -584,7 +593,7 @@ mod tests {
         assert!(is_refused("000002.rows"), "it is of another cluster");
         fs::remove_file(&found.files[0]).unwrap();
         assert!(is_refused("000002.rows"), "the file before it is missing");
-        // The second file would follow itself, but does not begin where the keys do.
+        // Under the first name, the second file has a valid checksum, but its range does not begin at the first key.
         fs::write(&found.files[0], sound).unwrap();
         assert!(is_refused("000001.rows"));
     }

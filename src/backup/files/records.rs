@@ -1,5 +1,6 @@
-//! Reads a file of a backup record by record. A [merge](super::rows) reads hundreds of files side by side, so a reader
-//! keeps no descriptor, and only a piece of its file. A long value stays on the disk until the merge has chosen it.
+//! Reads a backup file record by record. A [merge](super::rows) reads hundreds of files side by side, so a reader keeps
+//! no descriptor open, and buffers only one piece of its file. A long value stays in storage until the merge selects
+//! it.
 
 use std::path::Path;
 
@@ -13,7 +14,7 @@ use super::{
 };
 use crate::{Repository, Result};
 
-/// A line of a file.
+/// A parsed line of a file.
 pub(super) enum Record<'a> {
     Aged(i64),
     Cleared(KeyRange),
@@ -21,7 +22,7 @@ pub(super) enum Record<'a> {
     Deleted,
 }
 
-/// The content of a key.
+/// The value and the TTL of a key.
 pub(super) struct Put<'a> {
     pub value: Value<'a>,
     /// See [`Entry::millis`].
@@ -30,7 +31,7 @@ pub(super) struct Put<'a> {
 
 pub(super) enum Value<'a> {
     Short(Vec<u8>),
-    /// The place of its escaped text.
+    /// The location of the escaped value in its file.
     Long {
         repository: &'a Repository,
         path: &'a Path,
@@ -40,7 +41,8 @@ pub(super) enum Value<'a> {
 }
 
 impl Put<'_> {
-    /// `stamp` is that of the whole backup.
+    /// Converts the record into an entry, and reads a long value from storage. `stamp` is the stamp of the whole
+    /// backup.
     pub fn into_entry(self, stamp: Option<u64>) -> Result<Entry> {
         let value = match self.value {
             Value::Short(value) => value,
@@ -54,9 +56,9 @@ impl Put<'_> {
     }
 }
 
-/// A position in a file.
+/// A cursor over the records of a file.
 pub(super) struct Records<'a> {
-    /// Its pieces are also the longest values that a record has.
+    /// The piece size of this reader is also the limit above which a value becomes [`Value::Long`].
     lines: Lines<'a>,
     reader: PairReader,
     /// The key of the last record.
@@ -72,7 +74,8 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// The next record with its key; `None` at the end of the file. Keys that descend are an error.
+    /// Returns the next record with its key, or `None` at the end of the file. Keys out of order are reported as
+    /// corruption.
     pub fn next(&mut self) -> Result<Option<(Vec<u8>, Record<'a>)>> {
         let path = self.lines.path;
         loop {
@@ -89,7 +92,7 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// The record of the `line` at `offset`, if it has one. `None` if the line is not valid.
+    /// Parses the `line` at `offset`. Returns `None` if the line is invalid, and `Some(None)` if it has no record.
     fn parse(&mut self, line: &str, offset: u64) -> Option<Option<(Vec<u8>, Record<'a>)>> {
         if let Some(key) = line.strip_prefix(DELETED) {
             return Some(Some((unescape(key)?, Record::Deleted)));

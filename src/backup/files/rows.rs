@@ -1,5 +1,5 @@
-//! The keys of a backup in ascending order. Those of an increment are merged from all backups of its chain, with one
-//! record of each in memory.
+//! Iterates over the keys of a backup in ascending order. The keys of an increment are merged from all backups in its
+//! chain, with one record of each backup in memory.
 
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::row_format::unescape;
@@ -12,47 +12,49 @@ use super::{
 };
 use crate::{Error, Result};
 
-/// Bytes of files that are read ahead. The backups of a chain share them, so a longer chain takes no more memory.
+/// The total size of the read buffers. The backups of a chain share this budget, so a longer chain needs no more
+/// memory.
 const READ_AHEAD_BYTES: usize = 2 << 20;
-/// Bytes of a batch, about.
+/// The approximate size of a batch.
 const BATCH_BYTES: usize = 32 << 20;
-/// Bytes that count for a row of a batch, beside its key and its value.
+/// The overhead charged for each row of a batch, in addition to its key and value.
 const ROW_BYTES: usize = 100;
 
-/// A position in one backup of a chain.
+/// A cursor over one backup of a chain.
 struct Level<'a> {
     backup: &'a Backup,
     next_file: usize,
-    /// Its share of [`READ_AHEAD_BYTES`].
+    /// This level's share of [`READ_AHEAD_BYTES`].
     piece_bytes: usize,
     /// The file that is being read.
     records: Option<Records<'a>>,
     /// The next record with its key, if it has been read.
     head: Option<(Vec<u8>, Record<'a>)>,
-    /// See [`AGED`](super::pairs::AGED).
+    /// The value of the last [`AGED`](super::pairs::AGED) line.
     aged: i64,
-    /// The last range after [`CLEARED`](super::pairs::CLEARED).
+    /// The range of the last [`CLEARED`](super::pairs::CLEARED) line.
     cleared: Option<KeyRange>,
 }
 
-/// A position in the keys of a backup.
+/// A cursor over the merged keys of a backup and its bases.
 pub(crate) struct Rows<'a> {
-    /// The full backup first.
+    /// One level for each backup of the chain, starting with the full backup.
     levels: Vec<Level<'a>>,
-    /// The stamp of the last backup. The TTLs of all levels are aged up to its moment.
+    /// The stamp of the last backup. The TTLs of all levels are aged to the time of that backup.
     stamp: Option<u64>,
     /// The keys before this one are skipped.
     from: Vec<u8>,
-    /// A row that was read, and not taken.
+    /// A row that has been merged, but not returned yet.
     ahead: Option<(Vec<u8>, Entry)>,
 }
 
 impl<'a> Rows<'a> {
-    /// The keys of `backup` from `from` on.
+    /// Returns a cursor over the keys of `backup`, starting at `from`.
     pub fn new(backup: &'a Backup, from: &[u8]) -> Self {
         let share = READ_AHEAD_BYTES.div_ceil(backup.earlier.len() + 1);
         let level = |backup: &'a Backup| {
-            // The full backup has most bytes, and each piece is a request to a remote storage.
+            // Give the full backup a larger buffer: it has most of the data, and each piece costs a request on remote
+            // storage.
             let piece_bytes = if backup.since.is_none() { share.max(READ_AHEAD_BYTES / 2) } else { share };
             let begun = backup.starts.partition_point(|start| unescape(start).is_some_and(|start| *start <= *from));
             Level {
@@ -69,7 +71,7 @@ impl<'a> Rows<'a> {
         Rows { levels, stamp: backup.stamp, from: from.into(), ahead: None }
     }
 
-    /// Takes the next row, if its key `is_wanted`.
+    /// Returns the next row if `is_wanted` accepts its key. Otherwise the cursor stays at that row.
     pub fn next_if(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Option<(Vec<u8>, Entry)>> {
         if self.ahead.is_none() {
             self.ahead = self.merge()?;
@@ -77,12 +79,13 @@ impl<'a> Rows<'a> {
         Ok(self.ahead.take_if(|(key, _)| is_wanted(key)))
     }
 
-    /// The next rows before `end`, which is empty for the end of all keys. None are left if it is empty.
+    /// Returns the next batch of rows before `end`, where an empty `end` means the end of all keys. An empty batch
+    /// means that no rows are left.
     pub fn batch(&mut self, end: &[u8]) -> Result<Pairs> {
         self.share_of_batch(end, 1)
     }
 
-    /// As [`Self::batch`], for one of so many `readers` that fill a batch together.
+    /// Returns a smaller [batch](Self::batch), for one of `readers` cursors that fill a batch together.
     pub fn share_of_batch(&mut self, end: &[u8], readers: usize) -> Result<Pairs> {
         let mut pairs = Vec::new();
         let mut bytes = 0;
@@ -112,7 +115,7 @@ impl<'a> Rows<'a> {
 }
 
 impl<'a> Level<'a> {
-    /// Reads the next record if the last one was taken.
+    /// Reads the next record if the previous one has been consumed.
     fn fill(&mut self) -> Result<()> {
         if self.head.is_some() {
             return Ok(());
@@ -125,7 +128,7 @@ impl<'a> Level<'a> {
         }
         self.records = None;
         let Some(path) = self.backup.files.get(self.next_file) else { return Ok(()) };
-        // The ageing of the file before ends where this file begins.
+        // The last `AGED` line of the previous file does not apply to this file.
         let start = unescape(&self.backup.starts[self.next_file]).ok_or_else(|| parts::corrupt_file(path))?;
         self.head = Some((start, Record::Aged(0)));
         self.records = Some(Records::new(&self.backup.repository, path, self.piece_bytes));
@@ -133,7 +136,7 @@ impl<'a> Level<'a> {
         Ok(())
     }
 
-    /// The content of `key` in this backup, where the one before it had `earlier`.
+    /// Returns the state of `key` in this backup, given its state `earlier` in the base.
     fn apply(&mut self, key: &[u8], earlier: Option<Put<'a>>) -> Result<Option<Put<'a>>> {
         while let Some((_, record)) = self.head.take_if(|(next, _)| next == key) {
             match record {
@@ -147,14 +150,14 @@ impl<'a> Level<'a> {
         if self.cleared.as_ref().is_some_and(|range| range.contains(key)) {
             return Ok(None);
         }
-        // The key was still there at the moment of this level, even if it was overdue.
+        // Keep at least 1 ms: the key still existed at the time of this level, even if its expiry was overdue.
         let aged = |millis: u64| millis.saturating_sub_signed(self.aged).max(1);
         Ok(earlier.map(|put| Put { millis: put.millis.map(aged), ..put }))
     }
 }
 
 impl Backup {
-    /// Counts the keys of a backup whose files do not tell them.
+    /// Counts the keys of a backup whose files do not record their number.
     pub(crate) fn count_rows(&mut self) -> Result<()> {
         let mut count = 0;
         let mut etcd_rows = 0;
@@ -169,7 +172,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Gives each key with its content to `take`, ascending.
+    /// Calls `take` with each key and its entry, in ascending order.
     pub fn for_each_row(&self, mut take: impl FnMut(Vec<u8>, Entry)) -> Result<()> {
         let mut rows = Rows::new(self, &[]);
         while let Some((key, entry)) = rows.next_if(|_| true)? {
@@ -178,7 +181,8 @@ impl Backup {
         Ok(())
     }
 
-    /// Reads all keys as a restore would, without a cluster. [`Self::open`] has checked sums and links before.
+    /// Reads all keys as a restore would, but without a cluster. [`Self::open`] has already validated the checksums and
+    /// links.
     pub fn verify(&self) -> Result<()> {
         let mut count = 0;
         self.for_each_row(|_, _| count += 1)?;

@@ -1,5 +1,5 @@
-//! The points of a series and their links, as the names of their files show them. So a listing tells the restorable
-//! periods, without a key and without a download.
+//! The points of a series and the links between them, derived from their file names. A listing is therefore enough to
+//! find the restorable periods, without a private key or a download.
 
 use std::{
     collections::BTreeMap,
@@ -12,34 +12,34 @@ use matrixkv_base::wire::ConsistentSnapshotId;
 use super::POINTS;
 
 const EXTENSION: &str = ".point";
-/// In a name, in place of the cut of the point before.
+/// Replaces the id of the previous snapshot in the name of a point that has no link.
 const NO_LINK: &str = "first";
-/// A longer time between two points ends a period. The earlier point says little about most of that time.
+/// A longer gap between two points ends a period, because the earlier point says little about most of that gap.
 const GAP_MAX: Duration = Duration::from_secs(30);
 
-/// A file with the changes between two cuts.
+/// A file with the changes between two consistent snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Point {
-    /// The folder of the full backup beside which it lies.
+    /// The directory of the full backup with which the point is stored.
     pub folder: PathBuf,
-    /// Its seconds since 1970, or more if that is needed to exceed the number of the point before. So the numbers order
-    /// the points of a chain through any jump of the clock, and those of two writers by their times.
+    /// The Unix time in seconds, raised if necessary to exceed the number of the previous point. The numbers thus order
+    /// the points of a chain despite clock jumps, and order the points of two writers by time.
     pub number: u64,
-    /// Whole seconds since 1970, not before its cut.
+    /// The Unix time in whole seconds, which is never earlier than the snapshot.
     pub time: Duration,
-    /// The cut that it shows.
+    /// The snapshot whose state the point restores.
     pub cut: ConsistentSnapshotId,
-    /// The cut of the point before; `None` if the changes before this point are not known.
+    /// The snapshot of the previous point, or `None` if the changes before this point are unknown.
     pub since: Option<ConsistentSnapshotId>,
 }
 
-/// Whether `name` is that of a point's file.
+/// Returns whether `name` is the file name of a point.
 pub fn is_point(name: &str) -> bool {
     Point::named(Path::new(""), name).is_some()
 }
 
 impl Point {
-    /// The point with this name in the folder of a full backup.
+    /// Parses the file name of a point that belongs to the full backup in `dir`.
     pub fn named(folder: &Path, name: &str) -> Option<Point> {
         let [number, time, cut, since] = name.strip_suffix(EXTENSION)?.split('-').collect::<Vec<_>>()[..] else {
             return None;
@@ -57,18 +57,18 @@ impl Point {
         Some(point).filter(|point| point.name() == name)
     }
 
-    /// `NUMBER-TIME-CUT-SINCE.point`.
+    /// Returns the file name, `NUMBER-TIME-SNAPSHOT-SINCE.point`.
     pub fn name(&self) -> String {
         let since = self.since.map_or(NO_LINK.into(), |cut| cut.to_string());
         format!("{:010}-{}-{}-{since}{EXTENSION}", self.number, self.date().replace(['-', ':'], ""), self.cut)
     }
 
-    /// Its time in the form of RFC 3339.
+    /// Formats the point's time as an RFC 3339 timestamp.
     pub fn date(&self) -> String {
         humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + self.time).to_string()
     }
 
-    /// The path of its file.
+    /// Returns the path of the point's file.
     pub fn path(&self) -> PathBuf {
         self.folder.join(POINTS).join(self.name())
     }
@@ -77,62 +77,63 @@ impl Point {
 /// A complete full backup, at which chains of points begin.
 #[derive(Clone, Copy, Debug)]
 pub struct Root {
-    /// Its cut, which a point in its folder shares.
+    /// The backup's snapshot, which one point in its directory shares.
     pub cut: ConsistentSnapshotId,
-    /// The number of its cluster.
+    /// The cluster id.
     pub cluster: u64,
 }
 
 /// A point that can be restored.
 #[derive(Clone, Copy)]
 struct Restorable {
-    /// The place of the point before it; `None` if it shares its cut with a full backup.
+    /// The index of the previous point, or `None` if this point shares its snapshot with a full backup.
     before: Option<usize>,
     cluster: u64,
-    /// Whether the point that was made before it is missing, or cannot be restored.
+    /// Whether the previous point is missing or cannot be restored.
     follows_gap: bool,
 }
 
-/// The points from one that shares its cut with a full backup up to the one that is restored.
+/// The points needed for a restore, from one that shares its snapshot with a full backup up to the restored one.
 #[derive(Clone, Debug)]
 pub struct Chain {
-    /// At least one.
+    /// The points, oldest first. A chain is never empty.
     pub points: Vec<Point>,
-    /// The number of their cluster.
+    /// The cluster id.
     pub cluster: u64,
 }
 
 impl Chain {
-    /// The point that is restored.
+    /// Returns the point that is restored.
     pub fn last(&self) -> &Point {
         self.points.last().expect("a chain has a point")
     }
 }
 
-/// A time of which each moment can be restored, to within the interval of the points.
+/// A time span in which any moment can be restored, to within the interval between points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Period {
-    /// The times of its first and its last point.
+    /// The Unix time of the first point.
     pub from: Duration,
-    /// See [`Self::from`].
+    /// The Unix time of the last point.
     pub to: Duration,
-    /// The number of its points.
+    /// The number of points.
     pub points: usize,
-    /// The number of its cluster.
+    /// The cluster id.
     pub cluster: u64,
 }
 
 /// All points of a series.
 pub struct Catalog {
-    /// In the order in which they were made.
+    /// The points, in the order in which they were recorded.
     points: Vec<(Point, Option<Restorable>)>,
 }
 
 impl Catalog {
-    /// `roots` has the complete full backups by their folders.
+    /// Links the `points`. `roots` maps the directory of each complete full backup to its root.
     pub fn new(mut points: Vec<Point>, roots: &BTreeMap<PathBuf, Root>) -> Catalog {
         points.sort_by_key(|point| (point.number, point.time));
-        // The id of a cut is too short to be unique among the points of a week, so the last point with it counts.
+        // A snapshot id is too short to be unique among a week of points, so a link refers to the latest point with
+        // that id.
         let mut places: BTreeMap<ConsistentSnapshotId, (usize, u64)> = BTreeMap::new();
         let mut catalog = Catalog { points: Vec::new() };
         for (place, point) in points.into_iter().enumerate() {
@@ -158,7 +159,7 @@ impl Catalog {
         self.points.last().map(|(point, _)| point)
     }
 
-    /// The points that were made after `point`, whether or not they can be restored.
+    /// Returns the points that were recorded after `point`, whether or not they can be restored.
     pub fn after(&self, point: &Point) -> impl Iterator<Item = &Point> {
         self.points.iter().map(|(other, _)| other).skip_while(move |other| *other != point).skip(1)
     }
@@ -168,8 +169,8 @@ impl Catalog {
         all.filter_map(|(place, (point, restorable))| Some((place, point, restorable.as_ref()?.cluster)))
     }
 
-    /// In the order in which they were recorded. A clock that was set back begins a new period, and so does a missing
-    /// point.
+    /// Returns the restorable periods in the order in which they were recorded. A new period begins when the clock is
+    /// set back, or when a point is missing.
     pub fn periods(&self) -> Vec<Period> {
         let mut periods: Vec<Period> = Vec::new();
         for (place, &Point { time, .. }, cluster) in self.restorable() {
@@ -185,16 +186,16 @@ impl Catalog {
         periods
     }
 
-    /// The chain of the last point that can be restored, among those whose cluster `is_wanted`.
+    /// Returns the chain of the latest restorable point whose cluster `is_wanted` accepts.
     pub fn latest(&self, is_wanted: impl Fn(u64) -> bool) -> Option<Chain> {
         self.restorable().rfind(|(.., cluster)| is_wanted(*cluster)).map(|(place, ..)| self.chain(place))
     }
 
-    /// The periods in which the clock may have shown `time`. There are several if it was set back.
+    /// Returns the periods in which the clock may have shown `time`. There can be several if the clock was set back.
     pub fn periods_around(&self, time: Duration) -> Vec<Period> {
         let periods = self.periods();
         let has_time = |(index, period): &(usize, &Period)| {
-            // The clock ran on between the last point of a period and its step.
+            // The clock kept running between the last point of the period and the moment at which it was set back.
             let is_set_back = periods.get(index + 1).is_some_and(|next| next.from < period.to);
             let end = if is_set_back { period.to + GAP_MAX } else { period.to };
             (period.from..=end).contains(&time)
@@ -202,13 +203,13 @@ impl Catalog {
         periods.iter().enumerate().filter(has_time).map(|(_, period)| *period).collect()
     }
 
-    /// The chain of the last point up to `time`; `None` unless exactly one period has that time.
+    /// Returns the chain of the last point at or before `time`, or `None` unless exactly one period contains that time.
     pub fn at(&self, time: Duration) -> Option<Chain> {
         let [period] = self.periods_around(time)[..] else { return None };
         if time > period.to {
             return None;
         }
-        // Points of other periods may be nearer to `time`, and yet show another moment.
+        // Search only this period. A point of another period may have a closer timestamp, but shows a different moment.
         let skipped = self.periods().iter().take_while(|other| **other != period).map(|other| other.points).sum();
         let own = self.restorable().skip(skipped).take(period.points);
         own.take_while(|(_, point, _)| point.time <= time).last().map(|(place, ..)| self.chain(place))
@@ -227,8 +228,8 @@ impl Catalog {
 mod tests {
     use super::*;
 
-    /// Each point has a folder, a number, a time, a cut, and the cut before it or zero. `roots` have a folder and a
-    /// cut.
+    /// Builds a catalog. Each point is a directory, a number, a time, a snapshot id, and the previous snapshot id or
+    /// zero. Each root is a directory and a snapshot id.
     fn catalog(points: &[(&str, u64, u64, u64, u64)], roots: &[(&str, u64)]) -> Catalog {
         let points = points.iter().map(|&(folder, number, time, cut, since)| Point {
             folder: folder.into(),
@@ -256,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_chain_follows_links_to_the_nearest_complete_backup() {
-        // The answer for cut 2 was lost, and the backup in `b` is not complete.
+        // The response for snapshot 2 was lost, and the backup in `b` is not complete.
         let points =
             [("a", 1, 10, 1, 0), ("a", 2, 15, 2, 1), ("a", 2, 16, 3, 1), ("b", 3, 20, 4, 3), ("b", 4, 25, 5, 4)];
         assert_eq!(cuts(catalog(&points, &[("a", 1)]).latest(|_| true)), [1, 3, 4, 5]);

@@ -1,12 +1,12 @@
-//! The file of a point. Its rows, deletions and TTLs are written as in an increment.
+//! The file format of a point. Rows, deletions and TTLs are written as in an increment.
 //!
 //! ```text
-//! # matrixkv point NAME    its own name, so that a renamed file is noticed
-//! # position JSON          the revisions of its cut
-//! # stamp MILLIS           the stamp of its TTLs, if a shard has one
-//! # elapsed MILLISms       the time by which unchanged keys have aged since the point before, if the shards tell it
-//! # metadata JSON          the users and settings, if they have changed or a full backup shares the cut
-//! # cleared START END      no earlier key of this range is left; a TAB is between the two keys
+//! # matrixkv point NAME    the file's own name, so that renaming is detected
+//! # position JSON          the revisions of the snapshot
+//! # stamp MILLIS           the stamp of the TTLs, if a shard has one
+//! # elapsed MILLISms       how much unchanged keys have aged since the previous point, if the shards report it
+//! # metadata JSON          the users and settings, if they have changed or a full backup shares the snapshot
+//! # cleared START END      all earlier keys of this range are deleted; a TAB separates the two keys
 //! ...                      the rows of these ranges, and the other changed keys
 //! # end CHECKSUM
 //! ```
@@ -33,10 +33,9 @@ const FIRST_LINE: &str = "# matrixkv point ";
 const POSITION: &str = "# position ";
 const ELAPSED: &str = "# elapsed ";
 
-/// Bytes of one read. Most points need only one.
+/// The size of one read. Most points fit into a single read.
 pub(super) const PIECE_BYTES: usize = 2 << 20;
 
-/// A point that is being written.
 pub(super) struct PointWriter {
     file: Box<dyn NewFile>,
     sum: crc32fast::Hasher,
@@ -44,7 +43,8 @@ pub(super) struct PointWriter {
 }
 
 impl PointWriter {
-    /// `elapsed` is [`super::Position::elapsed_since`] the point before, and `metadata` is JSON.
+    /// Starts the file of `point`. `elapsed` is the [time](super::Position::elapsed_since) since the previous point,
+    /// and `metadata` is JSON.
     pub fn new(
         repository: &Repository,
         point: &Point,
@@ -75,7 +75,7 @@ impl PointWriter {
         self.file.append(lines.as_bytes())
     }
 
-    /// Makes the point durable, and gives its length.
+    /// Makes the point durable, and returns its uncompressed size.
     pub fn finish(mut self, point: &Point) -> Result<u64> {
         self.write(&format!("{LAST_LINE} {:08x}\n", self.sum.clone().finalize()))?;
         self.file.finish(&point.path())?;
@@ -83,16 +83,16 @@ impl PointWriter {
     }
 }
 
-/// A line of a point.
+/// A parsed line of a point.
 pub(super) enum Item<'a> {
-    /// The JSON of a [`super::Position`]. A restore does not need it, so it is not parsed.
+    /// The JSON of a [`super::Position`]. A restore does not need the position, so the JSON is not parsed here.
     Position(&'a str),
     Stamp(u64),
-    /// In milliseconds. It comes before all rows.
+    /// The milliseconds since the previous point. This line precedes all rows.
     Elapsed(u64),
     Metadata(Metadata),
     Cleared(KeyRange),
-    /// `None` for a key that is deleted.
+    /// A key with its entry, or with `None` if the key was deleted.
     Row(Vec<u8>, Option<Entry>),
 }
 
@@ -100,8 +100,8 @@ fn corrupt_point(path: &Path) -> Error {
     Error::corrupt(format_args!("{} is damaged", path.display()))
 }
 
-/// Gives each line of `point` to `take`. The checksum comes last, so these lines count only if the call succeeds.
-/// `first_piece` is the result of reading [`PIECE_BYTES`], if the caller has done that.
+/// Calls `take` with each item of `point`. The checksum comes last, so the items are valid only if the call succeeds.
+/// `first_piece` holds the first [`PIECE_BYTES`] of the file, if the caller has already read them.
 pub(super) fn read_point(
     repository: &Repository,
     point: &Point,
@@ -135,7 +135,7 @@ pub(super) fn read_point(
     }
 }
 
-/// The item of `line`, if it has one. `None` if the line is not valid.
+/// Parses `line`. Returns `None` if the line is invalid, and `Some(None)` if it has no item.
 fn parse<'a>(line: &'a str, reader: &mut PairReader) -> Option<Option<Item<'a>>> {
     let item = if let Some(json) = line.strip_prefix(POSITION) {
         Item::Position(json)

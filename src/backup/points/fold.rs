@@ -1,9 +1,10 @@
-//! Lays a chain of points over its full backup. A day has too many points to read them side by side, so they are folded
-//! in memory, one after the other. Each time that is full it becomes a run: a sorted temporary file, which is read as
-//! an increment is.
+//! Applies a chain of points to its full backup. A day has too many points to merge them side by side, so they are
+//! folded in memory, one after another. Whenever the buffer is full, it is written out as a run: a sorted temporary
+//! file that is read like an increment.
 //!
-//! Each point says by how much unchanged keys have aged since the one before. The fold sums that up, and subtracts it
-//! when it writes a run. It drops no key by its TTL, since a later point has the deletion of each key that has expired.
+//! Each point records how much unchanged keys have aged since the previous point. The fold accumulates these times, and
+//! subtracts the sum when it writes a run. The fold never drops a key because of its TTL, since a later point records
+//! the deletion of each expired key.
 
 use std::{
     collections::BTreeMap,
@@ -32,26 +33,26 @@ use crate::{
     },
 };
 
-/// Bytes of rows that are folded in memory. Each key of a restore is looked for in all runs.
+/// The size of the in-memory buffer. A restore looks up each key in all runs, so there should be few of them.
 const RUN_BYTES: Threshold<usize> = threshold!("point-run-bytes", 256 << 20);
-/// Bytes that count for a row or a range in memory, beside its keys and its value.
+/// The overhead charged for each buffered row or range, in addition to its keys and value.
 const ROW_BYTES: usize = 128;
-/// Bytes of one write to a run.
+/// The size of one write to a run.
 const WRITE_BYTES: usize = 1 << 20;
 
 /// A full backup with the points that were added so far.
 pub struct Fold {
-    /// The full backup, and then the runs.
+    /// The full backup, followed by the runs.
     levels: Vec<Backup>,
     scratch: Repository,
-    /// The time in the name of the last point that was added, and its stamp.
+    /// The time in the name of the last point that was added, and that point's stamp.
     time: Option<Duration>,
     stamp: Option<u64>,
-    /// The milliseconds from the last run, or from the full backup, to that point.
+    /// The milliseconds between the last run, or the full backup, and the last point.
     age: u64,
     metadata: Option<Metadata>,
-    /// The changes since the last run. The rows are later than the ranges that have them. Their TTLs count from that
-    /// run too, so they are longer by `age`.
+    /// The changes since the last run. A row is newer than any cleared range that contains it. The rows' TTLs also
+    /// count from the last run, so they include the `age` at which they were added.
     cleared: Vec<KeyRange>,
     rows: BTreeMap<Vec<u8>, Option<Entry>>,
     bytes: usize,
@@ -62,8 +63,8 @@ fn bytes_of(key: &[u8], entry: &Option<Entry>) -> usize {
 }
 
 impl Fold {
-    /// Begins with the `full` backup of `chain`. The runs go into `scratch`, and are needed as long as the
-    /// result is.
+    /// Starts with the `full` backup of `chain`. The runs are written to `scratch`, which must keep them as long as the
+    /// resulting backup is used.
     pub fn new(full: Backup, chain: &Chain, scratch: Repository) -> Result<Fold> {
         let root = &chain.points[0];
         if full.cut() != Some(root.cut) || full.cluster != Some(chain.cluster) || full.since.is_some() {
@@ -85,16 +86,17 @@ impl Fold {
         })
     }
 
-    /// The start of a point, for [`Self::add`]. The points of a remote storage are best read by several threads.
+    /// Reads the first piece of a point, for [`Self::add`]. This step is separate so that several threads can download
+    /// points from remote storage.
     pub fn first_piece(repository: &Repository, point: &Point) -> Result<Vec<u8>> {
         repository.read_text(&point.path(), 0, PIECE_BYTES)
     }
 
-    /// Adds the next point of the chain, from its first one on.
+    /// Adds the next point. The points must be added in order, starting with the first of the chain.
     pub fn add(&mut self, repository: &Repository, point: &Point, first_piece: Vec<u8>) -> Result<()> {
-        // The first point shows the moment of the full backup, so no key ages by it.
+        // The first point shares its snapshot with the full backup, so it ages no key.
         let is_root = self.time.is_none();
-        // A point from before cluster version 18 has only the wall clock of the machine that made it.
+        // A point from before cluster version 18 has no elapsed time, so fall back to the wall clock of its writer.
         let by_wall_clock = point.time.saturating_sub(self.time.unwrap_or(point.time)).as_millis() as u64;
         let age_before = self.age;
         self.age += by_wall_clock;
@@ -125,7 +127,7 @@ impl Fold {
         })
     }
 
-    /// The backup that shows the cut of the last point.
+    /// Returns a backup with the state of the last point's snapshot.
     pub fn finish(mut self) -> Result<Backup> {
         self.write_run()?;
         let mut backup = self.levels.pop().expect("a run was written just now");
@@ -166,7 +168,7 @@ impl Fold {
             }
             match entry {
                 Some(Entry { value, millis, .. }) => {
-                    // The key was still there at the last point, even if it was overdue.
+                    // Keep at least 1 ms: the key still existed at the last point, even if its expiry was overdue.
                     let millis = millis.map(|millis| millis.saturating_sub(self.age).max(1));
                     add_row(&mut text, &format!("{}\t{}", escape(&key), escape(&value)), millis)
                 }

@@ -1,11 +1,11 @@
-//! Continuous backups. A [`Recorder`] takes a cut every few seconds, and writes the rows that have changed since its
-//! last one into a file, a point. Now and then a full backup shares the cut of a point. A [`Catalog`] follows the links
-//! between the points, and a [`Fold`] lays them over their full backup, which gives a [`Backup`](super::Backup) like
-//! any other.
+//! Continuous backups. A `Recorder` takes a consistent snapshot every few seconds, and writes the rows that have
+//! changed since the previous snapshot into a file, called a [`Point`]. Periodically, a full backup shares the snapshot
+//! of a point. A `Catalog` follows the links between the points, and a `Fold` applies them to their full backup, which
+//! yields an ordinary [`Backup`](crate::Backup).
 //!
 //! Invariants:
-//! - a chain of points gives exactly the keys and values of its last cut (workload `backups`);
-//! - a restore shows no later moment than it was asked for (test `a_time_gives_the_last_point_before_it_or_none`).
+//! - a chain of points yields exactly the keys and values of its last snapshot (workload `backups`);
+//! - a restore never yields a later state than was requested (test `a_time_gives_the_last_point_before_it_or_none`).
 
 mod catalog;
 mod fetch;
@@ -23,13 +23,13 @@ pub(crate) use self::{
 };
 use crate::files::parts::LOCK;
 
-/// The folder of the points, within the folder of the full backup that was begun last before them.
+/// The subdirectory for points, within the directory of the last full backup that was started before them.
 pub(crate) const POINTS: &str = "points";
 
-/// The name of a point on a disk until it is complete.
+/// The temporary name of a point that is being written to a disk.
 const UNFINISHED: &str = "unfinished";
 
-/// Whether a [`Recorder`] makes a file with this name in the folder [`POINTS`].
+/// Returns whether a [`Recorder`] may create a file with this name in the [`POINTS`] directory.
 pub(crate) fn is_made_by_recorder(name: &str) -> bool {
     catalog::is_point(name) || name == UNFINISHED || name == LOCK
 }

@@ -1,4 +1,4 @@
-//! The place in the changes of a cluster up to which a continuous backup has them.
+//! The position up to which a continuous backup has recorded the changes of a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,13 @@ use super::{
 };
 use crate::{Error, Repository, Result};
 
-/// The revisions and the locked keys of a cut. Each key has the revision of its shard, and that only grows through
-/// splits and merges. Its JSON is that of `POST /export/revisions`.
+/// The revisions and the locked keys of a consistent snapshot. Each key has the revision of its shard, which never
+/// decreases, even across splits and merges. The JSON form is the response of `POST /export/revisions`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(try_from = "Revisions", into = "Revisions")]
 pub struct Position {
     pub(super) revisions: Revisions,
-    /// The shards. They cover all keys, ascending.
+    /// The shards in ascending order. Together they cover all keys.
     pub(super) spans: Vec<RevisionSpan>,
     pub(super) locked: BTreeSet<Vec<u8>>,
 }
@@ -51,7 +51,7 @@ impl From<Position> for Revisions {
 }
 
 impl Position {
-    /// The position in the file of `point`.
+    /// Reads the position from the file of `point`.
     pub fn read(repository: &Repository, point: &Point) -> Result<Position> {
         let mut position = None;
         read_point(repository, point, None, |item| {
@@ -63,13 +63,14 @@ impl Position {
         position.ok_or_else(|| Error::corrupt(format_args!("{} has no position", point.path().display())))
     }
 
-    /// The number of its cluster.
+    /// Returns the cluster id.
     pub fn cluster(&self) -> u64 {
         self.revisions.cluster_id
     }
 
-    /// The milliseconds by which unchanged keys have aged since `earlier`: the least advance of a shard's time. A key
-    /// may have moved to another shard, and no wall clock can be trusted. `None` if either position has no times.
+    /// Returns the milliseconds by which unchanged keys have aged since `earlier`, or `None` if either position has no
+    /// shard times. The result is the smallest advance of any shard's time, because a key may have moved to another
+    /// shard, and no wall clock can be trusted.
     pub(super) fn elapsed_since(&self, earlier: &Position) -> Option<u64> {
         let now = &self.revisions.times;
         let before = &earlier.revisions.times;
@@ -81,11 +82,11 @@ impl Position {
         Some(advances.min().unwrap_or(0))
     }
 
-    /// The ranges that have a later revision here than in `earlier`, each within one shard, with its earlier revision.
-    /// `None` if the two cannot be compared.
+    /// Returns the ranges whose revision has advanced since `earlier`, each with its earlier revision. No range spans
+    /// more than one shard. Returns `None` if the two positions cannot be compared.
     pub(super) fn advanced_since(&self, earlier: &Position) -> Option<Vec<RevisionSpan>> {
-        // A cluster that has started from copies of its folders gives old revisions to new writes. A store that has run
-        // all the time shows that this has not happened.
+        // A cluster that was restarted from copies of its data directories reuses old revisions for new writes. A store
+        // that has kept running between the two positions proves that this has not happened.
         if !self.revisions.stores.iter().any(|store| earlier.revisions.stores.contains(store)) {
             return None;
         }
@@ -95,7 +96,7 @@ impl Position {
             for before in &earlier.spans[first..] {
                 let Some(range) = before.range.intersection(&now.range) else { break };
                 if before.revision > now.revision {
-                    // Machines were set back together with their memory.
+                    // The revision has decreased, so the machines were rolled back together with their memory.
                     return None;
                 }
                 if before.revision < now.revision {

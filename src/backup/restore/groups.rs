@@ -1,5 +1,5 @@
-//! Writes neighbouring keys of a load as one transaction. Within a shard that is one command in one raft entry, with
-//! one number of a client session.
+//! Writes adjacent keys of a load as one transaction. Within a shard, the transaction is a single command in a single
+//! raft entry, and uses one sequence number of a client session.
 
 use std::collections::BTreeMap;
 
@@ -16,19 +16,20 @@ use matrixkv_client::{
 use super::layout::Layout;
 use crate::{Entry, Pairs};
 
-/// Keys, and bytes of keys and values, in a group. A store applies it in one turn, which its clients wait for.
+/// The limits on the keys of a group, and on the bytes of its keys and values. A store applies a group in one step,
+/// during which its other clients wait.
 const KEYS_MAX: Threshold<usize> = threshold!("load-group-keys", 256);
 const BYTES_MAX: usize = 128 << 10;
-/// Groups in flight. A node admits no more bytes to a store at once.
+/// The maximum number of groups in flight. A node does not admit more bytes to one store at a time.
 pub(super) const IN_FLIGHT_MAX: usize = 16;
 
-/// Keys of one shard with their content, ascending.
+/// Entries of one shard, in ascending key order.
 pub(super) struct Group(pub Vec<(Vec<u8>, Entry)>);
 
 impl Group {
-    /// The groups of `pairs`. The shards take turns, so that all of them work at once.
+    /// Splits `pairs` into groups. The groups of different shards are interleaved, so that all shards work in parallel.
     pub fn all(pairs: Pairs, layout: &Layout) -> Vec<Group> {
-        // By the place of a group within its shard, and then by the shard.
+        // Order the groups by their index within their shard, and then by shard.
         let mut groups: BTreeMap<(usize, usize), Vec<_>> = BTreeMap::new();
         let mut place = 0;
         let mut shard = None;
@@ -48,8 +49,8 @@ impl Group {
         groups.into_values().map(Group).collect()
     }
 
-    /// Whether all keys are written. After `Ok(false)` none is, and each needs a write of its own: that gives the
-    /// others no part in the refusal of one.
+    /// Writes the group, and returns whether all keys were written. After `Ok(false)` no key was written, and the
+    /// caller must write each key separately, so that one rejected key does not fail the others.
     pub async fn write(&self, tool: &ToolClient) -> Result<bool, Failure> {
         if self.0.len() <= 1 {
             return Ok(false);

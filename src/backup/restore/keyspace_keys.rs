@@ -36,15 +36,15 @@ use crate::{Error, Result};
 const STEP_BYTES: usize = 512 << 10;
 /// The bytes that a change adds to a write, beside its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 32;
-/// How often a step is tried if its read is out of date by the time of its write.
+/// The number of attempts for a step whose read is stale by the time of its write.
 const STEP_TRIES_MAX: usize = 10;
 
 /// The result of a restore of some keys of a keyspace.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoredKeys {
-    /// What the restore has found, and has corrected as far as its mode allows.
+    /// The differences that the restore has found, and has corrected as far as its mode allows.
     pub counts: Preview,
-    /// Further keys, which stay as they are since clients wrote them during the restore.
+    /// The number of additional keys that were left unchanged, because clients wrote them during the restore.
     pub concurrent: u64,
 }
 
@@ -80,8 +80,8 @@ impl SavedKeyspace<'_> {
         Ok(Some(walk.result.counts))
     }
 
-    /// Restores the keys of `selection` into the cluster's keyspace of the same name. `on_keys` is told how many more
-    /// keys of the backup are done.
+    /// Restores the keys of `selection` into the cluster's keyspace of the same name. `on_keys` is called with the
+    /// number of backup keys that each step has processed.
     pub async fn restore(
         &self,
         env: &Platform,
@@ -317,7 +317,7 @@ impl<'a> Walk<'a> {
         step
     }
 
-    /// Only a rewind corrects the lease of a key that has the right value.
+    /// Returns whether `live` needs no write. Only a rewind corrects the lease of a key that has the right value.
     fn is_equal(&self, saved: &KeyValue, live: &KeyspaceKey) -> bool {
         saved.value == live.value.0 && (saved.lease == live.lease || self.mode != Mode::Rewind)
     }

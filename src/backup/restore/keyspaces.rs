@@ -1,10 +1,11 @@
-//! The keyspaces of the etcd layer, as an administrator's tools list, replace and delete them.
+//! Lists, replaces and deletes the keyspaces of the etcd layer, on behalf of an administrator's tools.
 //!
 //! A tool closes a keyspace, removes its rows, writes new ones, and opens it. Invariants:
-//! - a keyspace serves nothing between closing and opening, also if the tool ends early
-//!   (test `a_restore_brings_a_keyspace_back_wholly_or_not_at_all`);
-//! - each write demands the closed head of its own tool, so neither a late try nor a second tool mixes rows in. That
-//!   is why the rows are not removed by a range deletion, which has no condition (workload `etcd`).
+//! - a keyspace serves no requests between closing and opening, even if the tool exits early (test
+//!   `a_restore_brings_a_keyspace_back_wholly_or_not_at_all`);
+//! - each write is conditional on the closed head that its own tool wrote, so neither a delayed attempt nor a second
+//!   tool can mix in rows. For this reason the rows are not removed by a range deletion, which has no condition
+//!   (workload `etcd`).
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -25,55 +26,56 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::{Pairs, copy::history::DeadRows};
 
-/// Rows in one transaction, beside the head.
+/// The maximum number of rows in one transaction, not counting the head.
 const BATCH_ROWS: usize = 1000;
-/// Bytes of keys and values in one transaction. A cluster that refuses so many gets less, down to one row.
+/// The bytes of keys and values in one transaction. If the cluster rejects a batch, the size is halved, down to a
+/// single row.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_BYTES_MIN: usize = 512;
-/// Bytes of the first key of a scan.
+/// The maximum length of the start key of a scan.
 const START_BYTES_MAX: usize = 1000;
-/// Tries to close a keyspace whose sequencer writes the head meanwhile.
+/// The number of attempts to close a keyspace while its sequencer keeps writing the head.
 const CLOSE_TRIES: usize = 10;
 
 const DEFAULT: &str = api::keyspaces::Keyspace::DEFAULT;
 
-/// A key with its new value, or with `None` if it is to be removed.
+/// A key with its new value, or with `None` to delete it.
 pub type Change = (Bytes, Option<Bytes>);
 
-/// A keyspace at one moment.
+/// The state of a keyspace when its head row was read.
 pub struct Keyspace {
-    /// The name of its user; empty for the keyspace of the time without users.
+    /// The name of the keyspace's user. The default keyspace, which a cluster without users serves, has an empty name.
     pub name: String,
     row: Option<Bytes>,
 }
 
 impl Keyspace {
-    /// The name by which commands know the keyspace `name`.
+    /// Returns the name that commands use for the keyspace `name`.
     pub fn title_of(name: &str) -> &str {
         if name.is_empty() { DEFAULT } else { name }
     }
 
-    /// See [`Self::title_of`].
+    /// Returns the name that commands use for this keyspace.
     pub fn title(&self) -> &str {
         Keyspace::title_of(&self.name)
     }
 
-    /// `None` if the head row is malformed.
+    /// Returns the head, or `None` if the head row is malformed.
     pub fn head(&self) -> Option<Head> {
         Head::decode_row(self.row.as_ref()).ok()
     }
 
-    /// Whether no key was ever written, and no tool has closed it.
+    /// Returns whether the keyspace is open and has never been written.
     pub fn is_unused(&self) -> bool {
         self.head().is_some_and(|head| head.is_open_and_never_written())
     }
 
-    /// Whether replacing it loses nothing that clients can read.
+    /// Returns whether the keyspace can be replaced without losing anything that clients can read.
     pub fn is_free(&self) -> bool {
         self.head().is_some_and(|head| head.is_open_and_never_written() || head.is_closed)
     }
 
-    /// A transaction on the condition that the head is still the same.
+    /// Returns a transaction with the condition that the head row has not changed.
     fn unchanged(&self) -> Txn {
         let head = RowKeyBuilder::for_keyspace(&self.name).head_row_key();
         match &self.row {
@@ -83,7 +85,7 @@ impl Keyspace {
     }
 }
 
-/// What a tool does with a keyspace that clients have written.
+/// The policy for a keyspace that clients have written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum InUse {
     Refuse,
@@ -102,12 +104,12 @@ impl Clone for Keyspaces<'_> {
 }
 
 impl<'a> Keyspaces<'a> {
-    /// The keyspaces of the cluster that `tool` calls.
+    /// Returns the keyspaces of the cluster to which `tool` connects.
     pub fn of(tool: &'a ToolClient) -> Self {
         Keyspaces { tool }
     }
 
-    /// All keyspaces that have a row, ascending by name.
+    /// Returns all keyspaces that have at least one row, ordered by name.
     pub async fn list(&self) -> Result<Vec<Keyspace>, Failure> {
         let mut found = Vec::new();
         if self.get(RESERVED_RANGE_START).await?.is_none_or(|value| value != RESERVED_RANGE_MARKER_VALUE) {
@@ -125,17 +127,17 @@ impl<'a> Keyspaces<'a> {
         Ok(found)
     }
 
-    /// The keyspace `name`, which need not have a row.
+    /// Reads the keyspace `name`, which need not have any row.
     pub async fn read(&self, name: &str) -> Result<Keyspace, Failure> {
         Ok(Keyspace { name: name.into(), row: self.get(&RowKeyBuilder::for_keyspace(name).head_row_key()).await? })
     }
 
-    /// The user who has inherited the keyspace of the time without users.
+    /// Returns the user who has inherited the default keyspace.
     pub async fn default_owner(&self) -> Result<Option<String>, Failure> {
         Ok(self.get(&rows::default_keyspace_owner_key()).await?.map(|name| String::from_utf8_lossy(&name).into_owned()))
     }
 
-    /// Lets `user` inherit the keyspace of the time without users. Repeating that changes nothing.
+    /// Makes `user` the owner of the default keyspace. The call is idempotent.
     pub async fn give(&self, user: &str) -> Result<(), Failure> {
         let own = self.read(user).await?;
         let txn = own.unchanged().when(rows::default_keyspace_owner_key(), When::Absent);
@@ -154,7 +156,7 @@ impl<'a> Keyspaces<'a> {
         self.take(name, InUse::Refuse).await
     }
 
-    /// Closes and empties a keyspace, so that it can get other contents.
+    /// Closes and empties a keyspace, so that it can be refilled.
     pub(super) async fn take(&self, name: &str, in_use: InUse) -> Result<Closed<'a>, Failure> {
         for _ in 0..CLOSE_TRIES {
             let keyspace = self.read(name).await?;
@@ -187,13 +189,13 @@ impl<'a> Keyspaces<'a> {
         Err(Failure::NotNow(format!("clients keep changing the keyspace {}", Keyspace::title_of(name))))
     }
 
-    /// Removes all keys, leases and revisions of a keyspace, also while clients use it.
+    /// Removes all keys, leases and revisions of a keyspace, even while clients use it.
     pub async fn delete(&self, name: &str) -> Result<(), Failure> {
         let closed = self.close_if(name, Txn::new()).await?.expect("the transaction has no condition");
         closed.open(Head::empty(), Vec::new()).await
     }
 
-    /// Fails if clients could not write `key`, since one of its rows would have too long a key.
+    /// Fails if clients could not write `key`, because the key of one of its rows would exceed the limit.
     pub async fn check_length(&self, name: &str, key: &[u8]) -> Result<(), Failure> {
         let rows = RowKeyBuilder::for_keyspace(name);
         self.get(&rows.lease_attachment_key(0, key)).await.map(drop).map_err(|failure| match failure {
@@ -206,14 +208,14 @@ impl<'a> Keyspaces<'a> {
         })
     }
 
-    /// `None` if a condition of `txn` does not hold.
+    /// Closes and empties the keyspace. Returns `None` if a condition of `txn` does not hold.
     async fn close_if(&self, name: &str, txn: Txn) -> Result<Option<Closed<'a>>, Failure> {
         let rows = RowKeyBuilder::for_keyspace(name);
-        // Clients may still add a few revisions, which are nothing beside the raise of a restore.
+        // Clients may still add a few revisions after this read, but the revision bump of a restore is far larger.
         let former_revision = self.read(name).await?.head().map_or(0, |head| head.highest_revision());
         let head = Head { is_closed: true, generation: self.generation(), former_revision, ..Head::empty() };
         let head = head.encode_to_vec();
-        // Without its row, an applier that still runs can write nothing more.
+        // Deleting the applier's row fences an applier that is still running.
         if !self
             .commit(&txn.then(Step::set(rows.head_row_key(), &head)).then(Step::delete(rows.applier_id_key())))
             .await?
@@ -238,7 +240,7 @@ impl<'a> Keyspaces<'a> {
         Ok(result.ok_or_else(not_understood)?.value)
     }
 
-    /// A page of the rows from `start` on.
+    /// Returns a page of rows starting at `start`.
     async fn scan(&self, start: &[u8], options: &str) -> Result<Page, Failure> {
         let start = BASE64_STANDARD.encode(start);
         let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
@@ -248,7 +250,7 @@ impl<'a> Keyspaces<'a> {
         parse_page(&accepted(answer)?).ok_or_else(not_understood)
     }
 
-    /// Whether the conditions have held.
+    /// Runs `txn`, and returns whether its conditions held.
     async fn commit(&self, txn: &Txn) -> Result<bool, Failure> {
         let body = accepted(self.tool.write(transaction(&txn.body())).await?)?;
         Ok(parse_txn_result(&body).ok_or_else(not_understood)?.is_then)
@@ -259,14 +261,14 @@ impl<'a> Keyspaces<'a> {
 pub struct Closed<'a> {
     keyspaces: Keyspaces<'a>,
     keyspace: Keyspace,
-    /// The keys of its rows.
+    /// Builds the keys of the keyspace's rows.
     pub rows: RowKeyBuilder,
-    /// The highest revision that it had before.
+    /// The highest revision of the keyspace before it was closed.
     pub former_revision: i64,
     batch_bytes: usize,
 }
 
-/// The first byte of some changes that is not written yet.
+/// The position of the first unwritten byte in a list of changes.
 #[derive(Clone, Copy, Default)]
 struct Position {
     change: usize,
@@ -296,8 +298,8 @@ impl Closed<'_> {
         Ok(())
     }
 
-    /// Writes rows that a keyspace of this name had elsewhere with `head`, except those of its sequencer and the dead
-    /// ones, which older builds have copied.
+    /// Writes rows that were copied from a keyspace with the same name and with `head`. Skips the sequencer's rows, and
+    /// the dead rows that older releases included in backups.
     pub(super) async fn write_copied(&mut self, mut pairs: Pairs, head: &Head) -> Result<(), Failure> {
         let left_out = [self.rows.head_row_key(), self.rows.applier_id_key()];
         let dead = DeadRows::of(&self.rows, head);
@@ -306,7 +308,7 @@ impl Closed<'_> {
         self.write(&Vec::from_iter(changes.filter(|(key, _)| !left_out.contains(key)))).await
     }
 
-    /// Lets the copy of the keyspace with `head` serve, at a revision that no client has seen. Gives that revision.
+    /// Opens the copy of the keyspace with `head` at a revision that no client has seen, and returns that revision.
     pub(super) async fn open_raised(self, head: &Head) -> Result<i64, Failure> {
         let (head, log) = head.after_restore_revision_bump(self.former_revision);
         let revision = head.revision;
@@ -314,7 +316,7 @@ impl Closed<'_> {
         self.open(head, vec![log]).await.map(|()| revision)
     }
 
-    /// Lets the keyspace serve again, with `head` in a new generation. The `last` steps happen at the same moment.
+    /// Opens the keyspace with `head` in a new generation. The `last` steps are part of the same transaction.
     pub async fn open(self, head: Head, mut last: Vec<Step>) -> Result<(), Failure> {
         let head = Head { generation: self.keyspaces.generation(), former_revision: self.former_revision, ..head };
         last.push(Step::set(self.rows.head_row_key(), head.encode_to_vec()));
@@ -326,13 +328,13 @@ impl Closed<'_> {
         let head = self.rows.head_row_key();
         let mut start = Bytes::from(all.start.clone());
         loop {
-            // With values, since those end a page. A transaction reads the rows that it removes, and a thousand long
-            // ones would outlast its deadline.
+            // Scan with values, so that they limit the page size. A transaction reads the rows that it deletes, and a
+            // thousand long rows would exceed its deadline.
             let Page { rows, next } = self.keyspaces.scan(&start, &format!("limit={BATCH_ROWS}")).await?;
             let own = rows.into_iter().map(|(key, _)| key).filter(|key| all.contains(key) && *key != head);
             self.write(&Vec::from_iter(own.map(|key| (key, None)))).await?;
             let Some(next) = next.filter(|next| all.contains(next)) else { return Ok(()) };
-            // A long key does not fit into a URL. Its beginning does as well, since the rows before it are gone.
+            // A long key does not fit into a URL. A prefix of it works as well, because the preceding rows are deleted.
             start = next.slice(..next.len().min(START_BYTES_MAX));
         }
     }
@@ -345,8 +347,8 @@ impl Closed<'_> {
     }
 }
 
-/// The steps of the next transaction, and the position after them. A long value is appended in pieces, since in base64
-/// it might not fit into a body.
+/// Returns the steps of the next transaction, and the position after them. A long value is appended in pieces, because
+/// its base64 form might not fit into a request body.
 fn batch(changes: &[Change], Position { change: first, offset }: Position, bytes_max: usize) -> (Vec<Step>, Position) {
     if let (key, Some(value)) = &changes[first]
         && (offset > 0 || value.len() > bytes_max)

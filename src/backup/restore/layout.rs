@@ -1,8 +1,8 @@
-//! Prepares the shards of a cluster for a load, as BR does for TiKV. Otherwise all rows would pass one leader, and
-//! each would be moved again after the splits that its shard needs.
+//! Pre-splits the shards of a cluster for a load, as BR does for TiKV. Otherwise all rows would pass through one
+//! leader, and would be moved again after their shard splits.
 //!
-//! Invariant: all of this only saves time. A load goes on without it if a request fails, or its user lacks the role
-//! (by construction).
+//! Invariant: pre-splitting is only an optimization. The load continues without it if a request fails, or if the user
+//! lacks the required role (by construction).
 
 use std::time::Duration;
 
@@ -24,50 +24,50 @@ use matrixkv_client::{
 };
 use serde::de::DeserializeOwned;
 
-/// Shards that a load creates beforehand. They get longer ranges if the data need more.
+/// The maximum number of shards that a load creates in advance. More data leads to larger shards.
 const SHARDS_MAX: u64 = 4096;
-/// The splits of one load that may run at once are two to this power.
+/// The depth up to which splits run in parallel. At most 2 to this power run at once.
 const PARALLEL_LEVELS: u32 = 3;
 
-/// The interval at which Prophet is asked whether it still moves replicas. It needs about as long to hear of a split.
+/// The interval at which Prophet is polled for replica moves. Prophet needs about as long to learn of a split.
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
-/// The longest wait for these moves: a fixed time, and some for each new shard.
+/// The longest wait for these moves is a fixed time, plus a time for each new shard.
 const SPREAD_TIME: Duration = Duration::from_secs(2);
 const SPREAD_TIME_PER_SHARD: Duration = Duration::from_millis(50);
 
-/// The boundaries between the shards of a cluster, as far as a tool knows them. A wrong one costs only time.
+/// The shard boundaries that a tool knows. A stale boundary only costs time.
 pub(super) struct Layout {
-    /// Ascending.
+    /// The boundaries in ascending order.
     boundaries: Vec<Vec<u8>>,
-    /// The boundaries that this load has made.
+    /// The boundaries that this load has created.
     made: Vec<Vec<u8>>,
 }
 
 impl Layout {
-    /// `None` if the user may not see the shards.
+    /// Fetches the boundaries. Returns `None` if the request fails, as it does for a user who may not list the shards.
     pub async fn read(tool: &ToolClient) -> Option<Layout> {
         let mut layout = Layout { boundaries: Vec::new(), made: Vec::new() };
         layout.refresh(tool).await.map(|()| layout)
     }
 
-    /// Asks for the boundaries again, since shards split while they are loaded.
+    /// Fetches the boundaries again, because shards split while they are loaded.
     pub async fn refresh(&mut self, tool: &ToolClient) -> Option<()> {
         let shards: Shards = ask(tool, "/shards").await?;
         let starts = shards.shards.into_iter().flatten().map(|shard| shard.range.start_key());
-        // Prophet hears of a split a little late.
+        // Include the splits of this load, since Prophet learns of a split with a short delay.
         self.boundaries = starts.chain(self.made.iter().cloned()).collect();
         self.boundaries.sort_unstable();
         self.boundaries.dedup();
         Some(())
     }
 
-    /// A number that the keys of one shard share.
+    /// Returns an index that is the same for all keys of one shard.
     pub fn shard_of(&self, key: &[u8]) -> usize {
         self.boundaries.partition_point(|boundary| **boundary <= *key)
     }
 
-    /// Splits the shards that these rows would overfill, and waits while Prophet spreads the parts. `pieces` has the
-    /// first key and the bytes of each run of rows, ascending.
+    /// Splits the shards that the rows would overfill, and waits while Prophet spreads the new shards. `pieces` has the
+    /// first key and the size of each run of rows, in ascending order.
     pub async fn prepare(&mut self, tool: &ToolClient, pieces: &[(&[u8], u64)]) {
         let Some(settings) = settings(tool).await else { return };
         let keys = self.split_keys(pieces, settings.shard_capacity);
@@ -77,17 +77,17 @@ impl Layout {
         }
         probe!(Backups, "a load splits shards beforehand");
         let stores = ask::<Stores>(tool, "/stores").await.map_or(0, |known| known.stores.len());
-        // With a replica on each store only leaderships move, and that is as cheap during the load.
+        // If every store has a replica, only leaders move, and leader transfers are just as cheap during the load.
         if stores > settings.max_replicas {
             await_moves(tool, SPREAD_TIME + SPREAD_TIME_PER_SHARD * self.made.len() as u32).await;
         }
     }
 
-    /// The first keys of new shards. A shard gets up to three quarters of its `capacity`, so that it does not split
-    /// again at the first writes of clients.
+    /// Returns the start keys of the new shards. A shard is filled to at most three quarters of `capacity`, so that it
+    /// does not split again as soon as clients write.
     fn split_keys<'a>(&self, pieces: &[(&'a [u8], u64)], capacity: u64) -> Vec<&'a [u8]> {
         let total: u64 = pieces.iter().map(|(_, bytes)| bytes).sum();
-        // Two neighbours together have more than this, so there are no more than `SHARDS_MAX`.
+        // Any two adjacent shards together exceed this size, which limits their number to `SHARDS_MAX`.
         let bytes_max = (capacity / 4 * 3).max(2 * total / SHARDS_MAX);
         let mut keys = Vec::new();
         let mut shard = None;
@@ -105,8 +105,8 @@ impl Layout {
     }
 }
 
-/// Splits at the middle key first, so that both halves can go on at once for some `levels`. Gives the keys at which it
-/// has split, and makes no further request in a half after a failure.
+/// Splits at `keys`, and returns those at which the split succeeded. The middle key goes first, so that both halves can
+/// proceed in parallel for `levels` levels. After a failed split, the keys of both its halves are skipped.
 fn split<'a>(tool: &'a ToolClient, keys: &'a [&'a [u8]], levels: u32) -> BoxFuture<'a, Vec<Vec<u8>>> {
     async move {
         let (left, rest) = keys.split_at(keys.len() / 2);
@@ -126,7 +126,7 @@ fn split<'a>(tool: &'a ToolClient, keys: &'a [&'a [u8]], levels: u32) -> BoxFutu
     .boxed()
 }
 
-/// Waits until two looks in a row find no operator, or for `timeout`.
+/// Waits until two consecutive polls find no running operator, or until `timeout` has passed.
 async fn await_moves(tool: &ToolClient, timeout: Duration) {
     let deadline = tool.env().now() + timeout;
     let mut calm_looks = 0;

@@ -1,9 +1,9 @@
-//! Writes pairs through all nodes, many at once: `ctl load` those of a file, a restore those of a backup.
+//! Writes pairs concurrently through all nodes. `ctl load` takes the pairs from a file, and a restore from a backup.
 //!
-//! Neighbouring keys go in [groups] where the tool knows the shards, and otherwise one by one.
+//! Adjacent keys are written in [groups] if the tool knows the shard boundaries, and otherwise one by one.
 //!
-//! Each write has a number in a client session. Repeating it with the same value is not enough: its first try may wait
-//! in a paused node, and undo what clients write after the load.
+//! Each write has a sequence number in a client session. Retrying with the same value would not be safe without one:
+//! the first attempt may wait in a paused node, and later overwrite what clients write after the load.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -25,43 +25,43 @@ use super::{
 };
 use crate::{Entry, PATH_BYTES_MAX, Pairs};
 
-/// How hard a load tries.
+/// The concurrency and the retry timeout of a load.
 #[derive(Clone, Copy)]
 pub struct Tries {
-    /// Requests at once.
+    /// The maximum number of concurrent requests.
     pub in_flight: usize,
-    /// The time after which a key is given up.
+    /// How long the write of a key is retried.
     pub give_up: Duration,
 }
 
-/// How a load went.
+/// The outcomes of the writes of a load.
 #[derive(Debug, Default)]
 pub struct Sums {
-    /// Keys that are written.
+    /// The number of keys written.
     pub done: u64,
-    /// Keys that were there already, where only missing ones are written.
+    /// The number of keys that already existed, if the load writes only missing keys.
     pub kept: u64,
-    /// Keys that were skipped, since their TTL has ended since the stamp of their file.
+    /// The number of keys skipped because their TTL has expired since the stamp of their file.
     pub ended: u64,
-    /// The latest expiry among those keys, as Unix time in milliseconds.
+    /// The latest expiry among the skipped keys, as Unix time in milliseconds.
     pub ended_until: Option<u64>,
-    /// Keys that a rewind has deleted.
+    /// The number of keys that a rewind has deleted.
     pub deleted: u64,
-    /// Whether TTLs with a stamp were not shortened, since the cluster is too old to tell its time.
+    /// Whether stamped TTLs were left unshortened, because the cluster's release cannot report its time.
     pub has_kept_ttls: bool,
-    /// Tries that did not happen, and were repeated.
+    /// The number of retries after an attempt that certainly had no effect.
     pub tried_again: u64,
-    /// Writes with an unknown outcome, which were repeated.
+    /// The number of retries after an attempt with an unknown outcome.
     pub repeated: u64,
-    /// The keys among `refused` whose writes have an unknown outcome, and may still take effect.
+    /// The number of keys in `refused` whose writes have an unknown outcome, and may still take effect.
     pub unknown: u64,
-    /// The keys that are not written, each with the reason.
+    /// The keys that were not written, each with the reason.
     pub refused: Vec<String>,
-    /// Whether a key was given up because the cluster did not serve it.
+    /// Whether the load gave up on a key because the cluster was unavailable.
     pub has_given_up: bool,
 }
 
-/// Writes all pairs, and gives `sums` with the outcomes added. `on_key` is called for each key that has one.
+/// Writes all pairs, and returns `stats` with their outcomes added. `on_key` is called once for each finished key.
 pub async fn load(
     env: &Platform,
     nodes: &[String],
@@ -80,14 +80,15 @@ pub async fn load(
     write_pairs(&tool, pairs, Present::Replace, layout.as_mut(), tries.in_flight, sums, on_key).await
 }
 
-/// The treatment of a key that the cluster has already.
+/// The policy for a key that already exists in the cluster.
 #[derive(Clone, Copy)]
 pub(super) enum Present {
     Replace,
     Keep,
 }
 
-/// As [`load`]. All batches of a restore share one `tool`, and so its sessions and its knowledge of silent nodes.
+/// Writes one batch like [`load`]. All batches of a restore share one `tool`, and thus its sessions and its knowledge
+/// of unresponsive nodes.
 pub(super) async fn write_pairs(
     tool: &Arc<ToolClient>,
     pairs: Pairs,
@@ -108,7 +109,7 @@ pub(super) async fn write_pairs(
     sums.has_kept_ttls |= matches!(clock, TargetClock::Unsupported);
     let on_key = Mutex::new(on_key);
     let progress = Arc::new(Progress { clock, sums: Mutex::new(sums), singles: Mutex::default(), on_key });
-    // A step of a transaction has no condition of its own.
+    // Groups cannot keep existing keys, because a step of a transaction has no condition of its own.
     let singles = match layout.filter(|_| matches!(present, Present::Replace)) {
         Some(layout) => {
             layout.refresh(tool).await;
@@ -143,13 +144,14 @@ pub(super) async fn write_pairs(
 struct Progress<F> {
     clock: TargetClock,
     sums: Mutex<Sums>,
-    /// The pairs of groups that were refused.
+    /// The pairs of rejected groups, which are then written one by one.
     singles: Mutex<Vec<(Vec<u8>, Entry)>>,
     on_key: Mutex<F>,
 }
 
 impl<F: Fn()> Progress<F> {
-    /// To be called just before the write, since a load may take hours. False if the key has ended, and is counted.
+    /// Shortens the TTL of `entry`. If the key has expired, counts it and returns false. Call this just before the
+    /// write, because a load may take hours.
     fn shorten_ttl(&self, env: &Platform, entry: &mut Entry) -> bool {
         let expiry = entry.expiry();
         let is_alive = self.clock.shorten(entry, env.now());
@@ -198,7 +200,7 @@ async fn for_each<T: Send + 'static, F: Future<Output = ()> + Send>(
         });
     }
     drop(done);
-    // Resolves when every worker has dropped its end.
+    // The call returns when every worker has dropped its sender.
     let _ = finished.recv().await;
 }
 
@@ -212,7 +214,8 @@ async fn write_group(tool: Arc<ToolClient>, mut group: Group, progress: Arc<Prog
     group.0.iter().for_each(|(key, _)| progress.count(key, outcome.clone()));
 }
 
-/// The value goes as it is: the escapes of JSON would make a valid value longer than a body may be.
+/// Writes one key. The value is sent as the raw body, because JSON escapes could make a valid value exceed the body
+/// limit.
 async fn write(tool: &ToolClient, key: &[u8], entry: &Entry, present: Present) -> Result<Answer, Failure> {
     let duration = entry.ttl();
     let ttl = |separator| duration.as_ref().map_or_else(String::new, |duration| format!("{separator}ttl={duration}"));
@@ -231,7 +234,6 @@ async fn write(tool: &ToolClient, key: &[u8], entry: &Entry, present: Present) -
 }
 
 impl Sums {
-    /// Counts the outcome of a key.
     fn count(&mut self, key: &[u8], outcome: Result<Answer, Failure>) {
         let refusal = |why| format!("{:?}: {why}", String::from_utf8_lossy(key));
         match outcome {

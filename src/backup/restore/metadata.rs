@@ -1,8 +1,8 @@
-//! Gives a cluster the users and settings of a backup, and versions above those of the backup's cluster.
+//! Restores the users and settings of a backup, and raises the cluster's versions above those of the backup's cluster.
 //!
-//! Prophet has no client sessions. If a command were sent twice, the first copy could arrive after the restore and
-//! bring back a user that an administrator has removed since. So after an unknown outcome the restore only waits for
-//! the effect of its one copy, and fails if that does not show.
+//! Prophet has no client sessions. If a command were sent twice, the first request could arrive after the restore, and
+//! bring back a user that an administrator has since removed. After an unknown outcome the restore therefore does not
+//! retry: it waits for the effect of its single request, and fails if none appears.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,35 +25,35 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{Error, Result};
 
-/// The user with whose token a restore writes into a cluster that it has protected. The backup has only hashes of the
-/// tokens of its own users.
+/// The temporary user with whose token a restore writes into a cluster that it has protected. The backup's own users
+/// cannot serve, because the backup has only the hashes of their tokens.
 pub(super) const RESTORER: &str = matrixkv_base::types::User::RESTORE_ADMIN;
 
-/// A node that reaches Prophet knows of a new user within this time.
+/// A node that can reach Prophet learns of a new user within this time.
 const USERS_SPREAD_WITHIN: Duration = Duration::from_secs(7);
 
-/// The interval at which the effect of a command with an unknown outcome is looked for.
+/// The interval at which the restore polls for the effect of a command with an unknown outcome.
 const POLL: Duration = Duration::from_millis(200);
 
-/// An administrator of the cluster into which a backup is restored.
+/// Sends administrative commands to the target cluster of a restore.
 pub(super) struct Administrator {
     pub tool: Arc<ToolClient>,
-    /// The time for which a request is repeated, or its effect awaited.
+    /// How long a request is retried, or its effect awaited.
     pub timeout: Duration,
-    /// Sentences about the changes, and about users and settings that stay as they are.
+    /// Messages about the changes, and about users and settings that were left unchanged.
     pub notes: Vec<String>,
-    /// Sentences about users and settings that the cluster has refused.
+    /// Messages about users and settings that the cluster has rejected.
     pub refused: Vec<String>,
 }
 
 impl Administrator {
-    /// The answer to `GET path`.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         Ok(self.tool.get(path).await?)
     }
 
-    /// The inner error is the reason for which the cluster refuses the command. `shows_effect` judges an answer to
-    /// `GET path`, and must be false before the command.
+    /// Sends a command at most once. The inner error is the cluster's reason for rejecting it. After an unknown
+    /// outcome, `shows_effect` checks the responses to `GET path`; it must return false before the command takes
+    /// effect.
     async fn command(
         &self,
         path: &str,
@@ -61,7 +61,7 @@ impl Administrator {
         shows_effect: impl Fn(&Answer) -> bool,
     ) -> Result<Result<()>, Failure> {
         let body = serde_json::to_vec(&body).expect("a command is JSON");
-        // A read finds a node that answers. A command that met a paused one could not be repeated.
+        // Find a responsive node with a read first, because a command sent to a paused node could not be retried.
         self.tool.send_read_with_retries(Request::get("/health")).await?;
         let why = match self.tool.command(path, &body).await {
             Ok(answer) => {
@@ -81,11 +81,11 @@ impl Administrator {
         Ok(Ok(()))
     }
 
-    /// Makes the cluster hand out only versions above those of the backup's cluster, which had reached `generation`.
+    /// Makes the cluster issue only versions above those of the backup's cluster, which had reached `generation`.
     pub async fn skip_versions(&mut self, generation: u64) -> Result<()> {
         let failed = |error: Error| error.context("raising the versions above those of the backup's cluster");
         let body = serde_json::to_vec(&BackupCommand::Restore { generation }).expect("a command is JSON");
-        // A repeated or late copy changes nothing, so this command is retried like a read.
+        // The command is idempotent, even if it arrives late, so it is retried like a read.
         let request = Request { method: "POST", body: &body, ..Request::get("/backups") };
         let answer = self.tool.send_read_with_retries(request).await.map_err(|failure| failed(failure.into()))?;
         let Err(why) = parse_json_response::<Outcome>(&answer) else { return Ok(()) };
@@ -112,7 +112,7 @@ impl Administrator {
         self.command("/users", put, |answer| lists_user(answer, &user.name) == Some(true)).await
     }
 
-    /// Makes this administrator the first user of the cluster of `nodes`, which takes any token until then.
+    /// Adds [`RESTORER`] with `token` as the first user of the cluster at `nodes`, which accepts any token until then.
     pub async fn protect(&mut self, nodes: &[String], token: &str) -> Result<()> {
         let nodes: Vec<_> = nodes.iter().map(|node| format!("{token}@{}", host_of(node))).collect();
         self.tool = Arc::new(ToolClient::for_restore(self.tool.env(), &nodes, self.timeout));
@@ -128,7 +128,7 @@ impl Administrator {
             backup: false,
         };
         self.add_user(&user).await.map_err(|failure| match failure {
-            // Without the token, a late command would lock all clients out.
+            // Report the token, because a command that takes effect late would otherwise lock everybody out.
             Failure::Unknown(why) => Error::unavailable(format_args!(
                 "adding the user {RESTORER}: {why}. If the cluster then demands a token, it is {token}"
             )),
@@ -136,23 +136,24 @@ impl Administrator {
         })?
     }
 
-    /// Removes the user that [`Self::protect`] has added, in this restore or in an earlier one. A refusal means that
-    /// the user is gone.
+    /// Removes the user that [`Self::protect`] has added, in this restore or in an earlier one. A rejection means that
+    /// the user is already gone.
     pub async fn remove_restorer(&self) -> Result<()> {
-        // The token of this restore goes with its user.
+        // Removing the user invalidates the token of this restore, so a 401 also shows success.
         let is_gone = |answer: &Answer| answer.status == 401 || lists_user(answer, RESTORER) == Some(false);
         let removed = self.command("/users", Change::Remove { name: RESTORER.into() }, is_gone).await;
         removed.map(drop).map_err(|failure| Error::from(failure).context(format_args!("removing the user {RESTORER}")))
     }
 
-    /// Adds the `users` whose names are not among those that the cluster has, and waits until all nodes know them.
+    /// Adds the `users` whose names are not in `present`, and waits until all nodes know them.
     pub async fn add_users(&mut self, users: &[ExportedUser], present: &[User]) -> Result<()> {
         let is_present = |name: &str| present.iter().any(|user| user.name == name);
-        // As the only user it still protects the cluster, and the restore removes it in the end.
+        // If the temporary user is the only one, it still protects the cluster, and is removed at the end of the
+        // restore.
         if is_present(RESTORER) && present.len() > 1 {
             self.remove_restorer().await?;
         }
-        // A user whose keyspace others share gets it only if it names it too.
+        // If other users share a user's keyspace, that user must name it explicitly too.
         let is_shared = |name: &str| {
             let mut named = users.iter().flat_map(|user| user.keyspace.iter().chain(&user.limited_keyspace));
             named.any(|it| it == name || it == Keyspace::DEFAULT)
@@ -165,7 +166,7 @@ impl Administrator {
         let (kept, mut missing): (Vec<_>, Vec<_>) = users.partition(|user| is_present(&user.name));
         let kept = kept.iter().map(|user| format!("the cluster keeps its own user {}, with its token", user.name));
         self.notes.extend(kept);
-        // With an administrator's token a restore that ends early can be repeated.
+        // Add administrators first, so that an interrupted restore can be repeated with one of their tokens.
         missing.sort_by_key(|user| user.role != Role::Admin);
         let mut added = 0;
         for user in missing {
@@ -184,12 +185,12 @@ impl Administrator {
         Ok(())
     }
 
-    /// Changes each setting that has another value than in `wanted`.
+    /// Changes each setting whose value differs from the one in `wanted`.
     pub async fn set_settings(&mut self, wanted: &BTreeMap<String, String>) -> Result<()> {
         let Settings { settings, .. } = self.get("/config").await?;
         let present: BTreeMap<_, _> = settings.into_iter().map(|Setting { key, value, .. }| (key, value)).collect();
         let mut left: Vec<_> = wanted.iter().filter(|(key, value)| present.get(*key) != Some(value)).collect();
-        // One setting limits another one, so a value may be valid only in the second round.
+        // Some settings constrain others, so a value may become valid only in the second round.
         for is_last_round in [false, true] {
             for (key, value) in std::mem::take(&mut left) {
                 let old = present.get(key).map_or("", String::as_str);
@@ -208,12 +209,12 @@ impl Administrator {
     }
 }
 
-/// Whether an answer to `GET /users` has this user; `None` for a refusal.
+/// Returns whether a response to `GET /users` lists the user, or `None` for an error response.
 fn lists_user(answer: &Answer, name: &str) -> Option<bool> {
     Some(parse_json_response::<Users>(answer).ok()?.users.iter().any(|user| user.name == name))
 }
 
-/// Whether an answer to `GET /config` has this value.
+/// Returns whether a response to `GET /config` has `value` for the setting `key`.
 fn lists_setting(answer: &Answer, key: &str, value: &str) -> bool {
     let is_wanted = |setting: &Setting| setting.key == key && setting.value == value;
     parse_json_response::<Settings>(answer).is_ok_and(|shown| shown.settings.iter().any(is_wanted))

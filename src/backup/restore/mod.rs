@@ -1,11 +1,12 @@
-//! Writes a backup into a cluster: first its users, then its settings, then its keys and keyspaces. So no key is ever
-//! open to strangers, and a cluster with keys of an earlier try has all the rest.
+//! Writes a backup into a cluster: first the users, then the settings, and then the keys and keyspaces. With this order
+//! no key is ever exposed without authentication, and a cluster that has keys from an earlier attempt already has the
+//! users and settings.
 //!
-//! A cluster that is in use keeps its users and settings. Otherwise a restore of deleted keys would let in a user that
-//! was removed since the backup.
+//! A cluster that is in use keeps its users and settings. Otherwise a restore of deleted keys would bring back a user
+//! that was removed after the backup.
 //!
 //! A cluster that was founded with `await-restore` is closed to clients, so it is not in use even if it has keys. The
-//! restore opens it in the end, unless any part of the backup was refused.
+//! restore opens the cluster at the end, unless some part of the backup was rejected.
 
 mod groups;
 pub mod keyspace_keys;
@@ -49,7 +50,8 @@ use self::{
 };
 use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
 
-/// Places of a backup from which keys are written at once, so that several shards work.
+/// The number of positions in a backup from which keys are written concurrently, so that several shards work in
+/// parallel.
 const READERS: usize = 4;
 
 const STAYS_CLOSED: &str = "the cluster stays closed to clients: repeat the restore with --overwrite, or accept the cluster as it \
@@ -57,31 +59,31 @@ const STAYS_CLOSED: &str = "the cluster stays closed to clients: repeat the rest
 
 /// The options of a restore.
 pub struct RestoreOptions {
-    /// Whether the cluster may have keys.
+    /// Whether to accept a cluster that already has keys.
     pub overwrite: bool,
-    /// How hard the keys are tried.
+    /// The concurrency and the retry timeout of the writes.
     pub tries: Tries,
-    /// A secret. The restore uses it as its own token if it gives the cluster the first users.
+    /// A secret that the restore uses as its own token if it adds the cluster's first users.
     pub token: String,
 }
 
-/// How a restore went.
+/// The result of a restore.
 pub struct Restored {
-    /// The outcomes of the keys.
+    /// The outcomes of the writes.
     pub sums: Sums,
-    /// Sentences about users, settings and keyspaces, for the administrator.
+    /// Messages for the administrator about users, settings and keyspaces.
     pub notes: Vec<String>,
-    /// Sentences about users, settings and keyspaces that the cluster has refused.
+    /// Messages about users, settings and keyspaces that the cluster has rejected.
     pub refused: Vec<String>,
 }
 
 /// The cluster into which a backup is restored.
 struct Target {
-    /// Whether the backup is of another cluster.
+    /// Whether the backup comes from a different cluster.
     is_new: bool,
-    /// Its users, if the backup has users to add.
+    /// The cluster's users. The list is fetched only if the backup has users to add.
     present: Vec<User>,
-    /// Whether the restore gives it its first users. It has none so far, or only that of an earlier restore.
+    /// Whether the restore adds the cluster's first users, because it has none except perhaps [`RESTORER`].
     must_protect: bool,
 }
 
@@ -97,7 +99,7 @@ impl Target {
     }
 }
 
-/// Whether the token in the addresses of `nodes` would stop working by a [`restore`] of `backup`.
+/// Returns whether a [`restore`] of `backup` would invalidate the token in the addresses of `nodes`.
 pub async fn locks_out(env: &Platform, nodes: &[String], backup: &Backup, tries: Tries) -> bool {
     let token = nodes.iter().find_map(|node| node.rsplit_once('@')).map(|(token, _)| token);
     let Some((token, metadata)) = token.filter(|token| !token.is_empty()).zip(backup.metadata.as_ref()) else {
@@ -107,7 +109,7 @@ pub async fn locks_out(env: &Platform, nodes: &[String], backup: &Backup, tries:
     if metadata.users.iter().any(|user| user.token_hash == hash) {
         return false;
     }
-    // The restore itself reports a cluster that does not answer.
+    // Ignore an unreachable cluster here, because the restore itself reports it.
     let tool = ToolClient::new(env, nodes, tries.give_up);
     tool.check_reachable().await.is_ok() && Target::of(&tool, backup).await.is_ok_and(|target| target.must_protect)
 }
@@ -169,7 +171,7 @@ pub async fn restore(
         if is_closed && has_keys {
             close_restored_keyspaces(&tool, backup).await?;
         }
-        // Before the users, whose clients may be waiting to sign in.
+        // Close the keyspaces before adding the users, whose clients may be waiting to sign in and write.
         let keyspaces = Restoring::begin(&tool, backup).await?;
         if let Some(metadata) = metadata.filter(|_| gets_users) {
             admin.add_users(&metadata.users, &present).await?;
@@ -280,21 +282,22 @@ async fn close_restored_keyspaces(tool: &ToolClient, backup: &Backup) -> Result<
 /// Opens a cluster that was founded with `await-restore`.
 async fn open_to_clients(tool: &ToolClient) -> Result<()> {
     let body = serde_json::to_vec(&BackupCommand::Open {}).expect("a command is JSON");
-    // A repeated or late copy changes nothing, so this command is retried like a read.
+    // The command is idempotent, even if it arrives late, so it is retried like a read.
     let answer =
         tool.send_read_with_retries(Request { method: "POST", body: &body, ..Request::get("/backups") }).await?;
     parse_json_response::<Outcome>(&answer)?;
     Ok(())
 }
 
-/// A key that is refused for good costs no other key. If the cluster does not serve, the later batches are not tried.
+/// Writes the keys outside the etcd layer. A permanently rejected key does not affect the others. If the cluster is
+/// unavailable, the remaining batches are skipped.
 async fn write_keys(
     tool: &Arc<ToolClient>,
     backup: &Backup,
     in_flight: usize,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Result<Sums> {
-    // The files of an increment have only changes, so those of the full backup tell where the data lie.
+    // An increment's files hold only changes, so use those of the full backup to estimate the distribution of the data.
     let full = backup.earlier.first().unwrap_or(backup);
     let starts: Vec<_> = full
         .starts
@@ -322,7 +325,7 @@ async fn write_keys(
     let mut sums = Sums::default();
     let mut pairs = read_batch()?;
     while !sums.has_given_up && !pairs.is_empty() {
-        // The nodes work on one batch while this task reads the next one.
+        // Write this batch in another task, while this task reads the next batch.
         let (done, written) = tokio::sync::oneshot::channel();
         let own_tool = tool.clone();
         let on_key = on_key.clone();

@@ -1,5 +1,5 @@
-//! The rows of the etcd layer in a file for `ctl load`, such as the output of `inspect --rows`. They are loaded as a
-//! restore loads them. But they are not of one moment, and the disk may have lacked some shards.
+//! Loads the etcd rows in a file for `ctl load`, such as the output of `inspect --rows`. The rows are loaded as in a
+//! restore, but they do not come from a consistent snapshot, and the inspected disk may have lacked some shards.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +19,17 @@ use super::{
 };
 use crate::Pairs;
 
-/// The keyspaces of a file.
+/// The etcd keyspaces in a file.
 #[derive(Default)]
 pub struct Rescued {
-    /// Each with its name, a head that fits its rows, and those rows.
+    /// The name of each keyspace, a head that matches its rows, and those rows.
     keyspaces: Vec<(String, Head, Pairs)>,
     default_owner: Option<String>,
 }
 
 impl Rescued {
-    /// Removes the rows of the etcd layer from `pairs`, if their cluster had reserved the range. As plain keys they
-    /// would reserve the range halfway through the load, or be shown to clients.
+    /// Moves the rows of the etcd layer out of `pairs`, if their cluster had reserved the range. If they were loaded as
+    /// plain keys, they would reserve the range halfway through the load, or be visible to clients.
     pub fn take(pairs: &mut Pairs) -> Rescued {
         let first = pairs.range(rows::keyspaces_range().start..).next();
         let is_reserved =
@@ -55,13 +55,14 @@ impl Rescued {
         rescued
     }
 
-    /// Whether the file has no keyspace.
+    /// Returns whether the file has no keyspace.
     pub fn is_empty(&self) -> bool {
         self.keyspaces.is_empty()
     }
 
-    /// Loads each keyspace that is free in the cluster. They are closed during `first`, or else a client would find its
-    /// keyspace empty, and its first write would keep the load out.
+    /// Runs `first`, and then loads each keyspace that is free in the cluster. The keyspaces are closed while `first`
+    /// runs. Otherwise a client would find its keyspace empty, and its first write would make the load refuse that
+    /// keyspace.
     pub async fn load_after<T>(
         self,
         env: &Platform,
@@ -85,8 +86,9 @@ impl Rescued {
     }
 }
 
-/// A head at the highest revision in `pairs`, whose log is whole from its mark on. Shards that were behind or missing
-/// may have left a gap, and then the current rows count as they are.
+/// Returns a head at the highest revision in `pairs`, whose log is contiguous after its applied revision. Lagging or
+/// missing shards may have left a gap in the log. The applied revision then moves past the gap, so the current rows are
+/// accepted as they are.
 fn fit_head(rows: &RowKeyBuilder, pairs: &Pairs) -> Head {
     let within = |range: KeyRange| pairs.range(range.start..range.end).map(|(_, entry)| &entry.value[..]);
     let stored =

@@ -19,7 +19,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::{Backup, Error, Result, files::rows::Rows};
 
-/// The keys in one page of the scan.
+/// The number of keys in one page of the scan.
 const PAGE_KEYS: usize = 1000;
 
 /// A cursor over the keys in a range that the cluster has, and that a restore of the backup has not written.
@@ -32,8 +32,9 @@ pub(super) struct ExtraKeys<'a> {
 }
 
 impl<'a> ExtraKeys<'a> {
-    /// `ended_until` is the latest [expiry](crate::Entry::expiry) among the keys that the restore has skipped. Another
-    /// reading of the cluster's clock would not do: it may be earlier, and then spare a key that was not restored.
+    /// Returns a cursor over `range`. `ended_until` is the latest [expiry](crate::Entry::expiry) among the keys that
+    /// the restore has skipped. Reading the cluster's clock again would be wrong: an earlier reading would spare a key
+    /// that was not restored.
     pub fn new(tool: &'a ToolClient, backup: &'a Backup, range: &KeyRange, ended_until: Option<u64>) -> Self {
         let plain = KeyRange { start: Vec::new(), end: RESERVED_RANGE_START.into() };
         ExtraKeys { tool, saved: Rows::new(backup, &range.start), rest: range.intersection(&plain), ended_until }
@@ -63,7 +64,6 @@ impl<'a> ExtraKeys<'a> {
         Ok(Some(extra))
     }
 
-    /// Counts the keys.
     pub async fn count(mut self) -> Result<u64> {
         let mut count = 0;
         while let Some(keys) = self.next_page().await? {
@@ -87,7 +87,7 @@ impl<'a> ExtraKeys<'a> {
                 }
                 Ok(())
             };
-            // Wait for all workers also after a failure, so that no deletion is abandoned halfway.
+            // Wait for all workers even after a failure, so that no deletion is abandoned halfway.
             join_all((0..workers).map(worker)).await.into_iter().collect::<Result<()>>()?;
         }
         Ok(count)

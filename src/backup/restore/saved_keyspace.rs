@@ -25,7 +25,7 @@ pub struct SavedKeyspace<'a> {
 }
 
 impl Backup {
-    /// Returns the keyspace that commands know as `title`.
+    /// Returns the keyspace that commands call `title`.
     pub fn keyspace(&self, title: &str) -> Result<SavedKeyspace<'_>> {
         let contents = Contents::read(self)?;
         let (name, head) = contents.find(title)?;
@@ -53,7 +53,7 @@ impl Backup {
 }
 
 impl<'a> SavedKeyspace<'a> {
-    /// Returns the name by which commands know the keyspace.
+    /// Returns the name that commands use for the keyspace.
     pub fn title(&self) -> &str {
         Keyspace::title_of(&self.name)
     }
@@ -88,7 +88,7 @@ impl<'a> SavedKeyspace<'a> {
         Ok(keys)
     }
 
-    /// Gives `keys` the events in `range` that follow the applied revision.
+    /// Adds the events in `range` that follow the applied revision to `keys`.
     fn read_log(&self, range: &KeyRange, keys: &mut SavedKeys<'_>) -> Result<()> {
         let row_keys = RowKeyBuilder::for_keyspace(&self.name);
         let mut rows = Rows::new(self.backup, &row_keys.log_row_key(self.head.applied + 1));
@@ -125,7 +125,7 @@ struct Logged {
     revision: i64,
     /// The index of the event's row among the rows of its commit. One revision may put a key and then delete it.
     row_index: usize,
-    /// `None` after a deletion.
+    /// The key's state after the event, or `None` after a deletion.
     contents: Option<KeyValue>,
 }
 
@@ -133,7 +133,7 @@ struct Logged {
 pub(super) struct SavedKeys<'a> {
     rows: Rows<'a>,
     rows_end: Vec<u8>,
-    /// The bytes that a row key has in front of its etcd key.
+    /// The length of the prefix that precedes the etcd key in a row key.
     prefix_bytes: usize,
     next_row: Option<KeyValue>,
     /// The keys ahead of the cursor that have events after the applied revision.

@@ -1,10 +1,10 @@
-//! Shortens the TTLs of a file by the time since its stamp, as the nodes of the target cluster measure it. The clock of
-//! the machine that runs `ctl` plays no part.
+//! Shortens the TTLs of a file by the time since its stamp, as measured by the nodes of the target cluster. The wall
+//! clock of the machine that runs `ctl` is not used.
 //!
 //! Invariants:
 //! - no TTL grows, whatever the clocks show (test `a_ttl_shrinks_by_the_time_since_its_stamp_and_never_grows`);
-//! - the time is never later than that of a majority of the target's nodes, so one wrong clock ends no key early
-//!   (workload `backups`).
+//! - the time is never later than that of a majority of the target's nodes, so a single wrong clock expires no key
+//!   early (workload `backups`).
 
 use matrixkv_base::{planted, types::Instant};
 use matrixkv_client::{
@@ -14,12 +14,12 @@ use matrixkv_client::{
 
 use crate::{Entry, Error, Pairs, Result};
 
-/// The wall clock of a cluster. It is read once, and then counts on by the monotonic clock of this process.
+/// The wall clock of a cluster. The clock is read once, and then advanced with the monotonic clock of this process.
 #[derive(Clone, Copy)]
 pub enum TargetClock {
-    /// No TTL has a stamp, so the cluster was not asked.
+    /// No TTL has a stamp, so the time was not requested.
     NotNeeded,
-    /// The cluster is too old to tell its time.
+    /// The cluster's release cannot report its time.
     Unsupported,
     /// A majority of the nodes had reached `unix_millis` before `since`.
     #[allow(missing_docs, reason = "the variant describes both")]
@@ -27,7 +27,7 @@ pub enum TargetClock {
 }
 
 impl TargetClock {
-    /// Asks the cluster for its time, if a TTL among `pairs` has a stamp.
+    /// Requests the cluster's time, if any TTL among `pairs` has a stamp.
     pub async fn for_pairs(tool: &ToolClient, pairs: &Pairs) -> Result<TargetClock> {
         if pairs.values().all(|entry| entry.stamp.is_none()) {
             return Ok(TargetClock::NotNeeded);
@@ -36,7 +36,7 @@ impl TargetClock {
             |error: Error| error.context("the cluster does not tell its time, which is needed to shorten the TTLs");
         let answer =
             tool.send_read_with_retries(Request::get("/time")).await.map_err(|failure| failed(failure.into()))?;
-        // An older node demands the role `viewer` for a route that it does not know.
+        // An older node requires the role `viewer` for an unknown route, so it may respond with 403.
         if matches!(answer.status, 403 | 404) {
             return Ok(TargetClock::Unsupported);
         }
@@ -44,8 +44,8 @@ impl TargetClock {
         Ok(TargetClock::Known { unix_millis: unix_ms, since: tool.env().now() })
     }
 
-    /// Subtracts the time between the stamp of `entry` and `now` from its TTL, and moves the stamp on, so that a second
-    /// call subtracts only the rest. False if the TTL has ended.
+    /// Subtracts the time between the stamp of `entry` and `now` from its TTL. Also advances the stamp, so that a
+    /// second call subtracts only the additional time. Returns false if the TTL has expired.
     #[must_use]
     pub fn shorten(self, entry: &mut Entry, now: Instant) -> bool {
         let TargetClock::Known { unix_millis, since } = self else { return true };

@@ -1,6 +1,6 @@
-//! Brings some keys of a backup back into a cluster that is in use, or counts what that would change. Such a restore
-//! touches no key outside its selection, and leaves users and settings alone. Only a rewind deletes keys. The rows of
-//! the etcd layer are never selected as plain keys; [`super::keyspace_keys`] restores a part of a keyspace.
+//! Restores selected keys of a backup into a cluster that is in use, or counts what that would change. Such a restore
+//! touches no key outside its selection, and changes no users or settings. Only a rewind deletes keys. The rows of the
+//! etcd layer are never selected as plain keys; [`super::keyspace_keys`] restores a part of a keyspace.
 
 use std::sync::{Arc, Mutex};
 
@@ -25,19 +25,19 @@ use crate::{Backup, Entry, Error, Pairs, Result, files::rows::Rows};
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
     pub(super) range: KeyRange,
-    /// The bytes of the prefix that all these keys have.
+    /// The length of the prefix that all selected keys share.
     prefix_bytes: usize,
     new_prefix: Option<Vec<u8>>,
 }
 
-/// What a restore of selected keys does with the keys that the cluster has.
+/// How a restore of selected keys treats the existing keys of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// All keys of the cluster stay as they are.
+    /// Existing keys are left unchanged.
     AddMissing,
     /// The backup's values replace those of the same keys.
     Overwrite,
-    /// As `Overwrite`, and afterwards the selected keys that the backup lacks are deleted.
+    /// The backup's values replace existing ones, and then the selected keys that the backup lacks are deleted.
     Rewind,
 }
 
@@ -46,34 +46,34 @@ pub enum Mode {
 pub struct Preview {
     /// Keys that the cluster lacks.
     pub missing: u64,
-    /// Keys that have another value there.
+    /// Keys that have a different value in the cluster.
     pub different: u64,
     /// Keys that have the value of the backup.
     pub equal: u64,
-    /// Keys that a restore would skip, since their TTL or lease has ended.
+    /// Keys that a restore would skip, because their TTL or lease has expired.
     pub ended: u64,
-    /// Keys of the cluster that a rewind would delete, since the backup lacks them or they have ended there. The count
-    /// is zero in other modes.
+    /// Keys of the cluster that a rewind would delete, because the backup lacks them or they have expired there. The
+    /// count is zero in other modes.
     pub extra: u64,
 }
 
 impl Selection {
-    /// The keys that begin with `prefix`.
+    /// Selects the keys that begin with `prefix`.
     pub fn prefix(prefix: &[u8]) -> Selection {
         Selection { range: KeyRange::of_prefix(prefix), prefix_bytes: prefix.len(), new_prefix: None }
     }
 
-    /// The keys of `range`.
+    /// Selects the keys in `range`.
     pub fn range(range: KeyRange) -> Selection {
         Selection { range, ..Selection::default() }
     }
 
-    /// The same keys, with `prefix` in place of their own one, or in front of the keys of a range.
+    /// Renames the selected keys: `prefix` replaces the selected prefix, or is prepended to the keys of a range.
     pub fn moved_to(self, prefix: &[u8]) -> Selection {
         Selection { new_prefix: Some(prefix.into()), ..self }
     }
 
-    /// The end of its keys in `backup`; empty for the end of all keys.
+    /// Returns the exclusive end of the selected keys in `backup`. An empty end means the end of all keys.
     fn end(&self, backup: &Backup) -> &[u8] {
         [&self.range.end[..], backup.end_of_keys()].into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default()
     }
@@ -83,7 +83,7 @@ impl Selection {
         self.new_prefix.as_ref().map_or_else(|| key.to_vec(), |new| [new, &key[self.prefix_bytes..]].concat())
     }
 
-    /// The next selected keys of `rows` under their new names; `None` after the last.
+    /// Returns the next batch of selected keys from `rows` under their new names, or `None` after the last batch.
     fn batch(&self, backup: &Backup, rows: &mut Rows<'_>) -> Result<Option<Pairs>> {
         let mut pairs = rows.batch(self.end(backup))?;
         if self.new_prefix.is_some() {
@@ -92,7 +92,7 @@ impl Selection {
         Ok(Some(pairs).filter(|pairs| !pairs.is_empty()))
     }
 
-    /// The number of its keys in `backup`.
+    /// Counts the selected keys in `backup`.
     pub fn count(&self, backup: &Backup) -> Result<usize> {
         let mut rows = Rows::new(backup, &self.range.start);
         let mut count = 0;
@@ -135,7 +135,7 @@ impl Selection {
         Ok(Rows::new(backup, &self.range.start).next_if(|key| end.is_empty() || key < end)?.is_some())
     }
 
-    /// Writes the keys with their TTLs. A rewind deletes keys only after it has written all others.
+    /// Writes the selected keys with their TTLs. A rewind deletes keys only after it has written all others.
     pub async fn restore(
         &self,
         env: &Platform,
@@ -162,7 +162,7 @@ impl Selection {
         Ok(sums)
     }
 
-    /// Reads each key from the cluster, and changes nothing.
+    /// Compares each selected key with the cluster, and changes nothing.
     pub async fn preview(
         &self,
         env: &Platform,
@@ -226,14 +226,14 @@ impl Selection {
 
 /// Refuses to write the keys of a protected cluster into another one that has no users.
 pub(super) async fn require_protection(tool: &ToolClient, backup: &Backup) -> Result<()> {
-    // A cluster that cannot be reached is reported once, and not for each key.
+    // Report an unreachable cluster once, rather than for each key.
     tool.check_reachable().await?;
     let had_users = backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
     if !had_users {
         return Ok(());
     }
     let users = tool.send_read_with_retries(Request::get("/users")).await?;
-    // Only a cluster with users refuses one of them, who may still write these keys.
+    // A 403 also proves that the cluster has users. The rejected user may still be allowed to write these keys.
     if users.status == 403 || !parse_json_response::<Users>(&users)?.users.is_empty() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Restores the keyspaces of the etcd layer that a backup has, each wholly or not at all.
+//! Restores the etcd keyspaces of a backup, each either completely or not at all.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use super::{
 };
 use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
 
-/// A sentence for the administrator; an error if a keyspace is not restored.
+/// A message for the administrator, or an error if a keyspace was not restored.
 pub type Outcome = Result<String>;
 
-/// The heads of a backup's keyspaces, and the owner of the one without a name.
+/// The heads of a backup's keyspaces, and the owner of the default keyspace.
 #[derive(Default)]
 pub(super) struct Contents {
     pub heads: Vec<(String, Option<Head>)>,
@@ -24,7 +24,8 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    /// A head lies behind most rows of its keyspace, and decides whether those are restored. So they are read twice.
+    /// Reads the heads in a separate pass over the etcd rows. A head sorts after most rows of its keyspace, but decides
+    /// whether they are restored.
     pub fn read(backup: &Backup) -> Result<Contents> {
         if !backup.has_keyspaces() {
             return Ok(Contents::default());
@@ -40,15 +41,15 @@ impl Contents {
                 contents.heads.push((name.into(), Head::decode_row(Some(&entry.value.into())).ok()));
             }
         }
-        // An unused keyspace must stay so, or it would hide the one that its user has inherited.
+        // An unused keyspace must stay unused, or it would hide the default keyspace that its user has inherited.
         contents.heads.retain(|(_, head)| !head.as_ref().is_some_and(Head::is_open_and_never_written));
         Ok(contents)
     }
 
-    /// Returns the name and the head of the keyspace that commands know as `title`.
+    /// Returns the name and the head of the keyspace that commands call `title`.
     pub fn find(&self, title: &str) -> Result<&(String, Option<Head>)> {
         let with_title = |title: &str| self.heads.iter().find(|(name, _)| Keyspace::title_of(name) == title);
-        // The user who has inherited the keyspace without a name has no other one.
+        // The user who has inherited the default keyspace has no other keyspace.
         let inherited = with_title(Keyspace::title_of("")).filter(|_| self.default_owner.as_deref() == Some(title));
         with_title(title).or(inherited).ok_or_else(|| {
             let all = Vec::from_iter(self.heads.iter().map(|(name, _)| Keyspace::title_of(name)));
@@ -58,7 +59,8 @@ impl Contents {
     }
 }
 
-/// Restores the keyspaces with these `titles`, and changes nothing else. With `overwrite` they may be in use.
+/// Restores the keyspaces with these `titles`, and changes nothing else. With `overwrite`, keyspaces that are in use
+/// are replaced.
 pub async fn restore_keyspaces(
     env: &Platform,
     nodes: &[String],
@@ -77,9 +79,9 @@ pub async fn restore_keyspaces(
     Ok(Restoring::close(&tool, contents, in_use).await.fill(backup).await)
 }
 
-/// Gives the keyspace without a name to `owner`, if it `is_copied` or unused.
+/// Makes `owner` the owner of the default keyspace, if that keyspace is being restored (`is_copied`) or is unused.
 async fn give_default(keyspaces: &Keyspaces<'_>, owner: &str, is_copied: bool) -> Option<Outcome> {
-    // The owner of the copied keyspace must not get the keys that this cluster has in its place.
+    // The owner in the backup must not gain access to the keys that this cluster has in its own default keyspace.
     let given = match keyspaces.read("").await {
         Ok(present) if is_copied || present.is_unused() => keyspaces.give(owner).await,
         Ok(_) => return None,
@@ -94,10 +96,10 @@ async fn give_default(keyspaces: &Keyspaces<'_>, owner: &str, is_copied: bool) -
     })
 }
 
-/// The keyspaces of a backup, which are closed in the cluster and wait for their rows. Otherwise a client would find
-/// its keyspace empty, and its first write would keep the restore out.
+/// The keyspaces of a backup that are closed in the cluster and wait for their rows. If a keyspace stayed open, a
+/// client would find it empty, and the client's first write would make the restore refuse it.
 pub(super) struct Restoring<'a> {
-    /// Ascending, each with its name and its head in the backup.
+    /// The closed keyspaces in ascending order, each with its name and its head in the backup.
     closed: Vec<(String, Head, Closed<'a>)>,
     outcomes: Vec<Outcome>,
 }
@@ -108,7 +110,7 @@ impl<'a> Restoring<'a> {
         Ok(Restoring::close(tool, Contents::read(backup)?, InUse::Refuse).await)
     }
 
-    /// A refused keyspace costs no other.
+    /// Closes and empties the given keyspaces. A keyspace that is refused does not affect the others.
     pub async fn close(tool: &'a ToolClient, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
         let mut restoring = Restoring { closed: Vec::new(), outcomes: Vec::new() };
         if heads.is_empty() && default_owner.is_none() {
@@ -135,7 +137,7 @@ impl<'a> Restoring<'a> {
         restoring
     }
 
-    /// Writes their rows, and opens them.
+    /// Writes the rows of the closed keyspaces, and opens them.
     pub async fn fill(mut self, backup: &Backup) -> Vec<Outcome> {
         let mut source = Rows::new(backup, RESERVED_RANGE_START);
         for (name, head, closed) in self.closed {
@@ -144,7 +146,7 @@ impl<'a> Restoring<'a> {
         self.outcomes
     }
 
-    /// As [`Self::fill`], with the rows of each keyspace in memory.
+    /// Fills the keyspaces like [`Self::fill`], from rows that are already in memory.
     pub async fn fill_from(mut self, mut rows: BTreeMap<String, Pairs>) -> Vec<Outcome> {
         for (name, head, mut closed) in self.closed {
             let filled = async {
@@ -157,7 +159,7 @@ impl<'a> Restoring<'a> {
     }
 }
 
-/// The sentence for a keyspace that has got this revision, or has failed.
+/// Returns the message for a keyspace that was restored at `revision`, or whose restore failed.
 fn outcome(name: &str, revision: Result<i64>) -> Outcome {
     let title = Keyspace::title_of(name);
     match revision {
@@ -171,7 +173,8 @@ fn ended_early(failure: Failure) -> Error {
     error.with_message(format_args!("{error}. It serves nothing until a restore is complete"))
 }
 
-/// Returns the new revision. `source` stands at the rows of this keyspace, or before them.
+/// Fills and opens one keyspace, and returns its new revision. `source` must be positioned at or before the keyspace's
+/// rows.
 async fn fill_one(mut closed: Closed<'_>, source: &mut Rows<'_>, head: &Head) -> Result<i64> {
     let all = closed.rows.keyspace_range();
     while source.next_if(|key| *key < *all.start)?.is_some() {}

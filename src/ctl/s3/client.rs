@@ -1,4 +1,4 @@
-//! Sends signed requests to one bucket, and repeats those that may succeed later.
+//! Sends signed requests to one bucket, and retries those that fail transiently.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -20,17 +20,17 @@ use super::{
     failure::{CONFLICT, Failure, Service},
 };
 
-/// The time for which a request is repeated after its first failure. A server may restart within it.
+/// How long a request is retried after its first failure. The time allows for a restart of the server.
 const RETRY_TIME: Duration = Duration::from_secs(60);
-/// Tries of a request while the endpoint has never answered, and so is probably wrong.
+/// The number of attempts while the endpoint has never responded, in which case its address is probably wrong.
 const FIRST_CONTACT_TRIES: u32 = 3;
-/// The backoff doubles from the first to the second.
+/// The delay between attempts doubles from the minimum up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
-/// The timeout of a request is a fixed time, and the time for its bytes at the slowest rate.
+/// The timeout of a request is this fixed time, plus the time to transfer its bytes at the minimum rate.
 const TIMEOUT_MIN: Duration = Duration::from_secs(15);
 const BYTES_PER_SECOND_MIN: usize = 64 << 10;
-/// Each try has a signature of its own. This time also covers a clock that is behind.
+/// The validity of a signature. Each attempt is signed anew, and the margin covers a local clock that is behind.
 const SIGNATURE_LASTS: Duration = Duration::from_secs(15 * 60);
 
 /// The parts of a request that are not signed.
@@ -51,7 +51,7 @@ impl Request {
         Request { header: None, timeout: timeout_for(body.len()), body, is_repeated: true }
     }
 
-    /// Asks for so many `bytes` from `offset` on, which are at least one.
+    /// Returns a request for `bytes` bytes starting at `offset`. `bytes` must be at least 1.
     pub fn for_range(offset: u64, bytes: usize) -> Request {
         let range = format!("bytes={offset}-{}", offset + bytes as u64 - 1);
         Request { header: Some(("range", range)), timeout: timeout_for(bytes), ..Request::empty() }
@@ -73,7 +73,7 @@ pub(super) fn sign<'a, A: S3Action<'a>>(action: A) -> Signed {
     Signed { method: A::METHOD.to_str(), target: format!("{}?{}", url.path(), url.query().unwrap_or_default()) }
 }
 
-/// Builds and signs a request. Each attempt calls it again, since the credentials may have been renewed.
+/// Builds and signs a request. The function is called for each attempt, since the credentials may have been renewed.
 pub(super) type Action<'a> = &'a dyn Fn(&Bucket, Option<&Credentials>) -> Signed;
 
 pub(super) struct Client {
@@ -90,7 +90,7 @@ impl Client {
         Ok(Client { bucket, credentials: account.credentials, endpoint, has_responded: false.into() })
     }
 
-    /// Returns the response to `action`, if it succeeds.
+    /// Sends `action` with retries, and returns the successful response.
     pub fn call(&self, action: Action<'_>, request: &Request) -> Result<Response<Bytes>, Failure> {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut first_failure = None;
@@ -106,7 +106,7 @@ impl Client {
             } else {
                 tries >= FIRST_CONTACT_TRIES
             };
-            // A conflict ends a multipart upload for good.
+            // A conflict aborts a multipart upload permanently, so a retry cannot succeed.
             let has_ended_upload = failure.has_code(CONFLICT) && action(&self.bucket, None).method == "POST";
             if is_over || has_ended_upload || !request.is_repeated || !failure.is_transient() {
                 return Err(failure);
@@ -123,7 +123,7 @@ impl Client {
         };
         let credentials = identity.credentials()?;
         match self.send(action, &credentials, request) {
-            // The credentials were revoked, or they have expired early by the clock of this machine.
+            // The credentials were revoked, or have expired earlier than the local clock suggests.
             Err(failure) if failure.kind() == ErrorKind::CredentialsRefused => {
                 identity.discard(&credentials);
                 self.send(action, &identity.credentials()?, request)
@@ -140,7 +140,8 @@ impl Client {
     ) -> Result<Response<Bytes>, Failure> {
         let Signed { method, target } = action(&self.bucket, Some(credentials));
         let mut headers = Vec::from_iter(request.header.clone());
-        // A bucket with Object Lock refuses a write without a checksum. All servers know this kind, unlike the newer ones.
+        // A bucket with Object Lock rejects a write without a checksum. All servers support MD5, unlike the newer
+        // algorithms.
         if method == "PUT" {
             headers.push(("content-md5", BASE64_STANDARD.encode(Md5::digest(&request.body))));
         }

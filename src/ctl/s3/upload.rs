@@ -1,5 +1,6 @@
-//! Writes one object, with one part of it in memory. S3 shows an object only when it is whole, so an interrupted upload
-//! leaves no file. It never replaces an object, since that would be the file of another backup into the same place.
+//! Uploads one object, buffering one part at a time. S3 exposes an object only when it is complete, so an interrupted
+//! upload leaves no file. An upload never replaces an existing object, which would belong to another backup to the same
+//! location.
 
 use std::{path::Path, time::Duration};
 
@@ -13,18 +14,18 @@ use super::{
     in_amazons_namespace,
 };
 
-/// Bytes of a part. S3 takes no shorter one before the last.
+/// The size of a part. S3 accepts a smaller size only for the last part.
 const PART_BYTES: usize = 5 << 20;
-/// S3's limit, which lets a file have 48 GB.
+/// S3's limit on the number of parts, which allows a file of 48 GiB.
 const PARTS_MAX: usize = 10_000;
 /// S3 may take minutes to join the parts.
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Bytes at the end of a file by which it is recognised. They have its checksum.
+/// The number of bytes at the end of a file that identify it. These bytes include the file's checksum.
 const TAIL_BYTES: usize = 256;
 
 pub(super) struct Upload {
     object: Object,
-    /// The bytes that no part has yet.
+    /// The bytes that have not been uploaded yet.
     buffer: Vec<u8>,
     /// The id of the multipart upload, from its first part until it is complete.
     id: Option<String>,
@@ -66,7 +67,7 @@ impl Upload {
 impl NewFile for Upload {
     fn append(&mut self, bytes: &[u8]) -> Result<()> {
         self.buffer.extend_from_slice(bytes);
-        // Some servers demand parts of one size. The last part must not be empty.
+        // Some servers require parts of equal size. Keep at least one byte, because the last part must not be empty.
         while self.buffer.len() > PART_BYTES {
             let rest = self.buffer.split_off(PART_BYTES);
             let part = std::mem::replace(&mut self.buffer, rest);
@@ -96,7 +97,8 @@ impl NewFile for Upload {
             self.id = None;
             return Ok(());
         };
-        // A try whose answer was lost may have made the object. A retry then finds the name taken, or the upload gone.
+        // An attempt whose response was lost may have created the object. The retry then finds that the name is taken,
+        // or that the upload no longer exists.
         let may_exist = failure.has_status(412) || failure.has_status(404);
         if may_exist && self.object.read(tail_offset, tail.len() + 1).is_ok_and(|found| found == tail) {
             Ok(())
@@ -110,10 +112,10 @@ impl NewFile for Upload {
     }
 }
 
-/// Makes the object, unless it exists.
+/// Creates the object, unless it already exists.
 fn create(client: &Client, action: Action<'_>, request: Request) -> Result<(), Failure> {
     match client.call(action, &Request { header: Some(("if-none-match", "*".into())), ..request.clone() }) {
-        // This server has no conditional writes.
+        // The server does not support conditional writes.
         Err(failure) if failure.has_status(501) || failure.has_code("NotImplemented") => {
             client.call(action, &request).map(drop)
         }
@@ -122,8 +124,8 @@ fn create(client: &Client, action: Action<'_>, request: Request) -> Result<(), F
 }
 
 impl Drop for Upload {
-    /// S3 charges for the parts of an upload until it is aborted. After a failure only a rule of the bucket removes
-    /// them.
+    /// Aborts an unfinished multipart upload, because S3 charges for its parts until then. If the request fails, only a
+    /// lifecycle rule of the bucket removes the parts.
     fn drop(&mut self) {
         let Object { client, key, .. } = &self.object;
         if let Some(id) = &self.id {

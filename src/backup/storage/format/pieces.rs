@@ -1,6 +1,6 @@
-//! A compressed file is a row of gzip members, so `gunzip` reads it. Each but the last has the same amount of text, and
-//! needs no other, so a read can begin at any of them. The file has no index: its first reader notes where the members
-//! begin.
+//! A compressed file is a sequence of gzip members, so `gunzip` can read it. The members are independent, and all but
+//! the last hold the same amount of text, so a read can start at any member. The file has no index: the first reader
+//! records the offsets of the members.
 
 use std::{
     io::{self, BufRead, BufReader, ErrorKind, Read, Write},
@@ -11,13 +11,13 @@ use flate2::{Compression, bufread::GzDecoder, write::GzEncoder};
 
 use crate::{NewFile, Result};
 
-/// Bytes of text in a member. This is a part of the format.
+/// The uncompressed size of a member. This value is part of the stored format.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
 
-/// Compresses the text for a file.
+/// A file that compresses the text which is appended to it.
 pub(super) struct Compressing {
     file: Box<dyn NewFile>,
-    /// The text that fills no piece yet.
+    /// The text that has not been compressed yet.
     text: Vec<u8>,
 }
 
@@ -55,11 +55,11 @@ impl NewFile for Compressing {
 
 /// The compressed bytes of a file.
 pub(super) trait Source: Read + Send {
-    /// Lets the next read begin at `offset`, which is not behind the end.
+    /// Seeks to `offset`, which must not be past the end of the file.
     fn go_to(&mut self, offset: u64) -> io::Result<()>;
 }
 
-/// The offsets of a file's members in its [`Source`], as far as they were found.
+/// The offsets of the members that have been found so far in a file's [`Source`].
 pub(super) struct Index(Vec<u64>);
 
 impl Index {
@@ -68,11 +68,11 @@ impl Index {
     }
 }
 
-/// Reads the text of a file. It is of no use after an error.
+/// Decompresses a file. The reader must not be used again after an error.
 pub(super) struct Reader {
     source: BufReader<Box<dyn Source>>,
     position: u64,
-    /// The number of the piece in `text`.
+    /// The index of the piece that `text` holds.
     loaded: Option<usize>,
     text: Vec<u8>,
 }
@@ -82,7 +82,7 @@ impl Reader {
         Reader { source: BufReader::new(source), position: 0, loaded: None, text: Vec::new() }
     }
 
-    /// So many `bytes` of text from `offset` on; fewer only if the text ends before.
+    /// Returns `bytes` bytes of text starting at `offset`, or fewer if the text ends first.
     pub fn read(&mut self, index: &mut Index, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
         let mut found = Vec::new();
         while found.len() < bytes {
