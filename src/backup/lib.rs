@@ -36,7 +36,7 @@ pub mod series;
 mod storage;
 
 pub use context::{BackupSize, Context, Event};
-pub use copy::{Moments, Pace, back_up};
+pub use copy::{Consistency, Pace, back_up};
 pub use error::{Error, ErrorKind, Result};
 pub use files::{
     pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs, TtlLines},
@@ -46,7 +46,7 @@ pub use restore::{
     RestoreOptions, Restored,
     keyspace_keys::RestoredKeys,
     keyspaces::{Closed, Keyspace, Keyspaces},
-    load::{Sums, Tries, load},
+    load::{LoadStats, RetryOptions, load},
     locks_out,
     rescued::Rescued,
     restore,

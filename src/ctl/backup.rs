@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use anyhow::{Result, bail};
 use clap::{ArgGroup, Args};
 use matrixkv_backup::{
-    Context, Formats, Identities, LocalStorage, Moments, Pace, Recipients, Repository, ScratchStorage, is_remote,
+    Consistency, Context, Formats, Identities, LocalStorage, Pace, Recipients, Repository, ScratchStorage, is_remote,
     series::{self, FollowOptions, RestoreTime, RunOptions},
 };
 use matrixkv_client::api::export::BYTES_MAX;
@@ -116,17 +116,17 @@ impl BackupArgs {
             return Ok(());
         }
         match Mounts::read().why_not_durable(&directory) {
-            Some(why @ (VolatileStorageKind::ContainerLayer | VolatileStorageKind::AnonymousVolume))
+            Some(reason @ (VolatileStorageKind::ContainerLayer | VolatileStorageKind::AnonymousVolume))
                 if is_in_container_image() =>
             {
                 bail!(
-                    "{} {why}, so no backup is made. Name a directory on a mounted volume, or add --copy-out if you will \
+                    "{} {reason}, so no backup is made. Name a directory on a mounted volume, or add --copy-out if you will \
                  copy the files out of the container",
                     shown(&directory)
                 )
             }
-            Some(why) => {
-                eprintln!("matrixkv: warning: {} {why}; copy the backup elsewhere", shown(&directory));
+            Some(reason) => {
+                eprintln!("matrixkv: warning: {} {reason}; copy the backup elsewhere", shown(&directory));
                 Ok(())
             }
             None => Ok(()),
@@ -191,7 +191,7 @@ pub(super) async fn backup(env: &Platform, nodes: &[String], mut args: BackupArg
 }
 
 async fn run_once(context: Context, args: &BackupArgs) -> matrixkv_backup::Result<()> {
-    let moments = if args.per_shard { Moments::PerShard } else { Moments::One };
+    let consistency = if args.per_shard { Consistency::PerShard } else { Consistency::Snapshot };
     if let Some(At::Moment(time)) = args.at {
         let scratch = Arc::new(ScratchStorage::default());
         print_verified(&series::open_point(&context, &args.dir, time, None, scratch).await?.1)
@@ -202,11 +202,11 @@ async fn run_once(context: Context, args: &BackupArgs) -> matrixkv_backup::Resul
         series::add_backup(
             &context,
             &args.dir,
-            RunOptions { keep: keep as usize, increments, moments, pace: args.pace() },
+            RunOptions { keep: keep as usize, increments, consistency, pace: args.pace() },
         )
         .await
     } else {
-        series::back_up_to_dir(&context, &args.dir, &args.since, args.pace(), moments).await
+        series::back_up_to_dir(&context, &args.dir, &args.since, args.pace(), consistency).await
     }
 }
 

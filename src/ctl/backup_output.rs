@@ -69,15 +69,15 @@ impl BackupOutput {
                 let BackupSize { keys, shards, bytes, is_consistent } = *size;
                 let increment =
                     base.map(|base| format!(", as {} of changes since {}", BinaryBytes(bytes), shown(base)));
-                let folder = dir.display().to_string();
+                let dir = dir.display().to_string();
                 let message = format!(
-                    "{} keys of {shards} shards are in {folder} ({} in {elapsed:.1?}){}",
+                    "{} keys of {shards} shards are in {dir} ({} in {elapsed:.1?}){}",
                     keys + etcd_keys,
                     BinaryBytes(read_bytes),
                     increment.unwrap_or_default()
                 );
                 let fields = json!({
-                    "folder": folder, "keys": keys, "shards": shards, "bytes": bytes, "seconds": elapsed.as_secs_f64(),
+                    "folder": dir, "keys": keys, "shards": shards, "bytes": bytes, "seconds": elapsed.as_secs_f64(),
                     "consistent": is_consistent, "etcd-keys": etcd_keys,
                 });
                 out::print_result(&message, fields);
@@ -92,13 +92,13 @@ impl BackupOutput {
 pub(super) fn print_verified(backup: &Backup) -> Result<()> {
     backup.verify()?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
-    let mut folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
-    folders.dedup();
+    let mut dirs: Vec<_> = backup.dirs().into_iter().map(shown).collect();
+    dirs.dedup();
     let size = backup.size();
     let etcd_keys = backup.count_etcd_keys()?;
-    let message = format!("the backup is sound, and has {} keys in {}", size.keys + etcd_keys, folders.join(" + "));
+    let message = format!("the backup is sound, and has {} keys in {}", size.keys + etcd_keys, dirs.join(" + "));
     let fields = json!({
-        "sound": true, "keys": size.keys, "etcd-keys": etcd_keys, "consistent": size.is_consistent, "folders": folders,
+        "sound": true, "keys": size.keys, "etcd-keys": etcd_keys, "consistent": size.is_consistent, "folders": dirs,
     });
     out::print_result(&message, fields);
     print_etcd_keys(etcd_keys);

@@ -92,7 +92,7 @@ use std::{fmt::Display, process::ExitCode, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use matrixkv_backup::Tries;
+use matrixkv_backup::RetryOptions;
 use matrixkv_base::text::expand_home;
 use matrixkv_client::{
     Client, Failure,
@@ -460,8 +460,8 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
     }
 }
 
-fn retry_options(in_flight: u64, give_up_seconds: u64) -> Tries {
-    Tries { in_flight: in_flight as usize, give_up: Duration::from_secs(give_up_seconds) }
+fn retry_options(in_flight: u64, give_up_seconds: u64) -> RetryOptions {
+    RetryOptions { in_flight: in_flight as usize, give_up: Duration::from_secs(give_up_seconds) }
 }
 
 impl WaitArgs {

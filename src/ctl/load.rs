@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv_backup::{self as backup, Pairs, Sums, Tries};
+use matrixkv_backup::{self as backup, LoadStats, Pairs, RetryOptions};
 use matrixkv_env::Platform;
 
 use super::{CommandStatus, progress};
@@ -19,7 +19,7 @@ pub(super) async fn load(
     nodes: &[String],
     mut pairs: Pairs,
     keep_ttls: bool,
-    tries: Tries,
+    retry: RetryOptions,
 ) -> CommandStatus {
     if keep_ttls {
         for entry in pairs.values_mut() {
@@ -31,11 +31,12 @@ pub(super) async fn load(
     let plain = async {
         let bar = progress::new_progress_bar(total, "loading");
         let began = env.now();
-        let stats = backup::load(env, nodes, pairs, tries, Sums::default(), progress::progress_callback(&bar)).await;
+        let stats =
+            backup::load(env, nodes, pairs, retry, LoadStats::default(), progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         print_load_summary(&stats, total, env.now().since(began))
     };
-    let (exit_status, outcomes) = keyspaces.load_after(env, nodes, tries, plain).await;
+    let (exit_status, outcomes) = keyspaces.load_after(env, nodes, retry, plain).await;
     if outcomes.iter().any(Result::is_ok) {
         eprintln!(
             "matrixkv: warning: a keyspace has only the keys that were in this file. If other files have more of them, \
@@ -48,7 +49,7 @@ pub(super) async fn load(
 }
 
 /// Prints a summary of a load of `total` keys. The command succeeds only if every unexpired key was written.
-pub(super) fn print_load_summary(stats: &Sums, total: usize, elapsed: Duration) -> CommandStatus {
+pub(super) fn print_load_summary(stats: &LoadStats, total: usize, elapsed: Duration) -> CommandStatus {
     if stats.ended > 0 {
         print_line!("{} of {total} keys are skipped, since their TTL has ended; {KEEP_TTLS_HINT}", stats.ended);
     }

@@ -60,8 +60,8 @@ mod tests {
         for (given, expected) in [("s3://b/night/", "s3://b/night"), ("s3://b", "s3://b"), ("./s3://b", "./s3://b")] {
             assert_eq!(place(Path::new(given)).unwrap().to_str(), Some(expected));
         }
-        for folder in ["2027-01-03T05:00", "night:1", "/mnt/a://b"] {
-            assert_eq!(place(Path::new(folder)).unwrap().to_str(), Some(folder));
+        for dir in ["2027-01-03T05:00", "night:1", "/mnt/a://b"] {
+            assert_eq!(place(Path::new(dir)).unwrap().to_str(), Some(dir));
         }
         let wrong = "- gs://b/n file:///n https://a:secret@b/n S3://b s3:/b s3:b s3:// s3:///n s3://a:secret@b/n \
                      s3://b//n s3://b/../n s3://b/n?key=secret";

@@ -120,12 +120,12 @@ impl RestoreArgs {
 
 /// Writes the backup through all nodes.
 pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreArgs) -> CommandStatus {
-    if let Err(why) = resolve(&mut args.dirs) {
-        return usage_error(&why);
+    if let Err(error) = resolve(&mut args.dirs) {
+        return usage_error(&error);
     }
     let selection = match args.selection() {
         Ok(selection) => selection,
-        Err(why) => return usage_error(why),
+        Err(error) => return usage_error(error),
     };
     if selection.is_some() && args.keyspace.len() > 1 {
         return usage_error("--prefix, --start and --end select the keys of one keyspace; give --keyspace only once");
@@ -215,12 +215,12 @@ impl Restore<'_> {
         let bar = progress::new_progress_bar(*keys, "restoring");
         let began = env.now();
         let options =
-            RestoreOptions { overwrite: args.overwrite, tries: retry_options(args.in_flight, args.give_up), token };
+            RestoreOptions { overwrite: args.overwrite, retry: retry_options(args.in_flight, args.give_up), token };
         let restored = backup::restore(env, nodes, backup, options, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
-        let Restored { sums, notes, refused } = restored?;
+        let Restored { stats, notes, refused } = restored?;
         notes.iter().chain(&refused).for_each(|note| eprintln!("matrixkv: {note}"));
-        let end = load::print_load_summary(&sums, *keys, env.now().since(began));
+        let end = load::print_load_summary(&stats, *keys, env.now().since(began));
         Ok(if refused.is_empty() { end } else { CommandStatus::Failed })
     }
 
@@ -228,19 +228,19 @@ impl Restore<'_> {
         let Restore { env, nodes, backup, keys, args } = self;
         let bar = progress::new_progress_bar(*keys, "restoring");
         let began = env.now();
-        let tries = retry_options(args.in_flight, args.give_up);
-        let sums = selection.restore(env, nodes, backup, args.mode(), tries, progress::progress_callback(&bar)).await;
+        let retry = retry_options(args.in_flight, args.give_up);
+        let stats = selection.restore(env, nodes, backup, args.mode(), retry, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
-        let sums = sums?;
-        if sums.kept > 0 {
+        let stats = stats?;
+        if stats.kept > 0 {
             print_line!(
                 "{} of {keys} keys are in the cluster, and stay as they are; --overwrite replaces them",
-                sums.kept
+                stats.kept
             );
         }
-        let status = load::print_load_summary(&sums, keys - sums.kept as usize, env.now().since(began));
-        if args.rewind && sums.refused.is_empty() {
-            print_line!("{} keys are deleted, since the backup lacks them", sums.deleted);
+        let status = load::print_load_summary(&stats, keys - stats.kept as usize, env.now().since(began));
+        if args.rewind && stats.refused.is_empty() {
+            print_line!("{} keys are deleted, since the backup lacks them", stats.deleted);
         } else if args.rewind {
             eprintln!("matrixkv: no key is deleted, since some keys of the backup are not written");
         }
@@ -250,12 +250,12 @@ impl Restore<'_> {
     async fn preview(&self, selection: Option<Selection>) -> Result<CommandStatus> {
         let Restore { env, nodes, backup, keys, args } = self;
         let is_whole = selection.is_none();
-        let tries = retry_options(args.in_flight, args.give_up);
+        let retry = retry_options(args.in_flight, args.give_up);
         let etcd_keys = if is_whole { backup.count_etcd_keys()? } else { 0 };
         let bar = progress::new_progress_bar(*keys, "comparing");
         let preview = selection
             .unwrap_or_default()
-            .preview(env, nodes, backup, args.mode(), tries, progress::progress_callback(&bar))
+            .preview(env, nodes, backup, args.mode(), retry, progress::progress_callback(&bar))
             .await;
         bar.finish_and_clear();
         let preview = preview?;

@@ -28,8 +28,8 @@ pub(super) async fn restore(
             Ok(CommandStatus::Done)
         }
         None => {
-            let tries = retry_options(args.in_flight, args.give_up);
-            let outcomes = restore_keyspaces(env, nodes, backup, &args.keyspace, args.overwrite, tries).await?;
+            let retry = retry_options(args.in_flight, args.give_up);
+            let outcomes = restore_keyspaces(env, nodes, backup, &args.keyspace, args.overwrite, retry).await?;
             Ok(load::print_keyspace_load_outcomes(outcomes))
         }
     }
@@ -74,13 +74,13 @@ async fn restore_keys(
     let title = keyspace.title();
     let keys = keyspace.count(selection)?;
     let mode = args.mode();
-    let tries = retry_options(args.in_flight, args.give_up);
+    let retry = retry_options(args.in_flight, args.give_up);
     if keys == 0 && mode != Mode::Rewind {
         eprintln!("matrixkv: none of the keys that the etcd keyspace {title} has in the backup is selected");
         return Ok(CommandStatus::NotFound);
     }
     if args.dry_run {
-        let preview = keyspace.preview(env, nodes, selection, mode, tries).await?;
+        let preview = keyspace.preview(env, nodes, selection, mode, retry).await?;
         let Preview { missing, different, equal, ended, extra } = preview;
         let effect = match mode {
             Mode::AddMissing => format!("A restore would add {missing}, and replace values only with --overwrite"),
@@ -101,7 +101,7 @@ async fn restore_keys(
         eprintln!("matrixkv: {OLD_VALUES}");
     }
     let bar = progress::new_progress_bar(keys, "restoring");
-    let restored = keyspace.restore(env, nodes, selection, mode, tries, |done| bar.inc(done)).await;
+    let restored = keyspace.restore(env, nodes, selection, mode, retry, |done| bar.inc(done)).await;
     bar.finish_and_clear();
     let RestoredKeys { counts: Preview { missing, different, equal, ended, extra }, concurrent } = restored?;
     if ended > 0 {

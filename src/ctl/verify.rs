@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
-use matrixkv_backup::{Pairs, Rescued, TargetClock, Tries};
+use matrixkv_backup::{Pairs, Rescued, RetryOptions, TargetClock};
 use matrixkv_client::{
     api::keys::Read,
     http::{Answer, format_error_response, host_of, send_to_node},
@@ -26,7 +26,7 @@ pub(super) async fn verify(
     env: &Platform,
     nodes: &[String],
     mut pairs: Pairs,
-    Tries { in_flight, give_up }: Tries,
+    RetryOptions { in_flight, give_up }: RetryOptions,
 ) -> CommandStatus {
     if !Rescued::take(&mut pairs).is_empty() {
         eprintln!("matrixkv: the keyspaces of etcd's API are not compared, since a load changes their rows");

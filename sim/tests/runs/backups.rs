@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use matrixkv::env::Env;
-use matrixkv_backup::{Moments, Pace, back_up};
+use matrixkv_backup::{Consistency, Pace, back_up};
 use matrixkv_sim::{
     fault::{Configure, Kill},
     knobs::Knobs,
@@ -80,8 +80,8 @@ fn a_failed_backup_names_the_error_of_each_node() {
     Test::new().seeds(0..1).plan("heal-at = '1s'").run(|sim| async move {
         let (nodes, pace) = (["node0:1".to_owned(), "node1:2".to_owned()], Pace { rate: None, page_bytes: 4096 });
         let context = SimStorage::default().context(sim.env().platform(), &nodes);
-        let copied = back_up(&context, Path::new("/backup"), None, pace, Moments::One).await;
-        let why = copied.err().expect("no node has such a port").to_string();
-        assert!(why.contains("node0:1: not sent") && why.contains("node1:2: not sent"), "{why}");
+        let copied = back_up(&context, Path::new("/backup"), None, pace, Consistency::Snapshot).await;
+        let message = copied.err().expect("no node has such a port").to_string();
+        assert!(message.contains("node0:1: not sent") && message.contains("node1:2: not sent"), "{message}");
     });
 }

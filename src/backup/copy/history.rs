@@ -46,7 +46,7 @@ impl DeadRows {
     }
 
     /// Returns whether `key` belongs to this keyspace.
-    pub fn judges(&self, key: &[u8]) -> bool {
+    pub fn covers(&self, key: &[u8]) -> bool {
         self.keyspace.contains(key)
     }
 

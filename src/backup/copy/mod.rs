@@ -67,14 +67,14 @@ const BOUNDARIES_INTERVAL: Duration = Duration::from_secs(60);
 /// The wait for that list must not outlast a snapshot or a read view.
 const BOUNDARIES_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The moments that a backup is to show.
+/// The consistency of a backup across its shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moments {
-    /// One moment for all shards.
-    One,
-    /// The moment of this snapshot. The backup fails if the snapshot expires first.
-    Of(ConsistentSnapshotId),
-    /// One moment for each shard.
+pub enum Consistency {
+    /// All shards are read from one consistent snapshot, which the backup takes itself.
+    Snapshot,
+    /// All shards are read from this snapshot. The backup fails if the snapshot expires first.
+    GivenSnapshot(ConsistentSnapshotId),
+    /// Each shard is read at a different time.
     PerShard,
 }
 
@@ -85,7 +85,7 @@ pub async fn back_up(
     dir: &Path,
     base: Option<&Backup>,
     pace: Pace,
-    moments: Moments,
+    consistency: Consistency,
 ) -> Result<Backup> {
     let env = &context.env;
     let began = env.now();
@@ -95,10 +95,10 @@ pub async fn back_up(
     check_resumable(&backup, &since)?;
     backup.since = since;
     probe!(Backups, backup.shards() > 0, "a backup goes on where it has stopped");
-    let source = match moments {
-        Moments::One => backup.cut.clone().map_or(Source::NextSnapshot, Source::Snapshot),
-        Moments::Of(snapshot) => Source::Snapshot(snapshot.to_string()),
-        Moments::PerShard => Source::Shards,
+    let source = match consistency {
+        Consistency::Snapshot => backup.snapshot_id.clone().map_or(Source::NextSnapshot, Source::Snapshot),
+        Consistency::GivenSnapshot(snapshot) => Source::Snapshot(snapshot.to_string()),
+        Consistency::PerShard => Source::Shards,
     };
     let nodes = context.nodes();
     let meter = Mutex::new(Meter { bytes: 0, due: began });
@@ -117,7 +117,7 @@ pub async fn back_up(
         keep_alive: source.snapshot().map(|snapshot| keep_alive(context, snapshot)),
         source,
         snapshots: 0,
-        is_snapshot_given: matches!(moments, Moments::Of(_)),
+        is_snapshot_given: matches!(consistency, Consistency::GivenSnapshot(_)),
     };
     let mut rewrites = 0;
     while !copier.backup.is_complete() {
@@ -144,14 +144,14 @@ pub async fn back_up(
     });
     backup.gaps().iter().for_each(|gap| context.note(gap));
     let read_bytes = lock(&meter).bytes;
-    let base = base.map(|base| &*base.folder);
+    let base = base.map(|base| &*base.dir);
     context.report(Event::BackupCopied { dir, base, size: &backup.size(), etcd_keys, read_bytes, elapsed });
     Ok(backup)
 }
 
 /// Fails unless the files of `backup` are the beginning of a backup with the link `since`.
 fn check_resumable(backup: &Backup, since: &Option<Link>) -> Result<()> {
-    let dir = backup.folder.display();
+    let dir = backup.dir.display();
     let digest = |link: &Option<Link>| link.as_ref().map(|link| link.digest);
     let message = if backup.shards() == 0 {
         return Ok(());
@@ -307,7 +307,7 @@ impl<'a> Copier<'a> {
 
     /// Adds to the error that ends the backup what the user can do next.
     fn with_advice(&self, error: Error) -> Error {
-        let kept = format!("The complete files stay in {}", self.backup.folder.display());
+        let kept = format!("The complete files stay in {}", self.backup.dir.display());
         let retry = match self.source {
             Source::Shards => "the same command continues the backup",
             _ => "the same command tries again, and --per-shard goes on without a snapshot",
@@ -336,14 +336,14 @@ impl<'a> Copier<'a> {
         if matches!(self.source, Source::NextSnapshot) {
             // These copies show the moment of the last snapshot.
             self.ahead.clear();
-            let Cut { cut, .. } = parse_response(&self.request("POST", "/cuts").await?)?;
+            let Cut { cut: snapshot_id, .. } = parse_response(&self.request("POST", "/cuts").await?)?;
             self.snapshots += 1;
-            self.keep_alive = Some(keep_alive(self.context, &cut));
-            self.source = Source::Snapshot(cut);
+            self.keep_alive = Some(keep_alive(self.context, &snapshot_id));
+            self.source = Source::Snapshot(snapshot_id);
         }
-        let is_other_moment =
-            self.source.snapshot().is_some_and(|snapshot| self.backup.cut.as_deref() != Some(snapshot));
-        let from = if is_other_moment { String::new() } else { self.backup.end.clone() };
+        let is_other_snapshot =
+            self.source.snapshot().is_some_and(|snapshot| self.backup.snapshot_id.as_deref() != Some(snapshot));
+        let from = if is_other_snapshot { String::new() } else { self.backup.end.clone() };
         if self.ahead.has(&from) {
             probe!(Backups, "a backup has begun to copy a shard before its turn");
             self.copy_ahead_of(&from);
@@ -352,14 +352,14 @@ impl<'a> Copier<'a> {
         let reader = self.reader();
         let page = self.ahead.beside(reader.page(&from, None)).await?;
         let cluster = self.check_cluster(page.cluster_id)?;
-        if is_other_moment && self.backup.shards() > 0 {
+        if is_other_snapshot && self.backup.shards() > 0 {
             self.context.note("the snapshot of the files so far has expired, so the backup begins again in a new one");
             self.backup.discard()?;
         }
         let writer = Writer::new(&self.backup, cluster, self.source.snapshot(), &page.end)?;
         // The other copies begin after the first page, so that they cannot take the view that this shard needs.
         // An object store needs the name of a file from its start, which only the next file knows.
-        if may_copy_ahead && !page.end.is_empty() && !crate::is_remote(&self.backup.folder) {
+        if may_copy_ahead && !page.end.is_empty() && !crate::is_remote(&self.backup.dir) {
             self.learn_boundaries(&page.end).await;
             self.copy_ahead_of(&from);
         }
@@ -417,17 +417,17 @@ impl<'a> Copier<'a> {
             return Err(Error::unavailable(format_args!("{} does not know its cluster yet", self.host())));
         }
         let foreign = format!("{} belongs to another cluster, {}", self.host(), ClusterId(cluster));
-        if let Some(Backup { cluster: Some(of_base), folder, .. }) = self.base
+        if let Some(Backup { cluster: Some(of_base), dir, .. }) = self.base
             && *of_base != cluster
         {
-            let base = folder.display();
+            let base = dir.display();
             let of_base = ClusterId(*of_base);
             let message = format!("{base} is a backup of {of_base}, and {foreign}; make a full backup of that one");
             return Err(Error::refused(message));
         }
         let of_files = *self.backup.cluster.get_or_insert(cluster);
         if of_files != cluster {
-            let dir = self.backup.folder.display();
+            let dir = self.backup.dir.display();
             let of_files = ClusterId(of_files);
             let message =
                 format!("{dir} has the beginning of a backup of {of_files}, and {foreign}; name another folder");

@@ -129,7 +129,7 @@ impl<'a> Reader<'a> {
         let mut places = Vec::new();
         for (place, key) in reserved_rows(page) {
             let Some(name) = RowKeyBuilder::keyspace_of(&key) else { continue };
-            if !known.as_ref().is_some_and(|dead| dead.judges(&key)) {
+            if !known.as_ref().is_some_and(|dead| dead.covers(&key)) {
                 *known = Some(self.dead_rows(&RowKeyBuilder::for_keyspace(name)).await?);
             }
             if known.as_ref().is_some_and(|dead| dead.contains(&key)) {
@@ -162,14 +162,14 @@ impl<'a> Reader<'a> {
     }
 
     /// Requests a page. `snapshot_query` is the query parameter that names the snapshot, or is empty.
-    async fn export(&self, from: &str, view: Option<&str>, cut: &str) -> Result<Answer, RequestError> {
+    async fn export(&self, from: &str, view: Option<&str>, snapshot_query: &str) -> Result<Answer, RequestError> {
         let bytes_max = self.pace.page_bytes;
         // Request the etcd rows only from a snapshot, because the rows of a keyspace must be consistent with each
         // other.
-        let header = (!cut.is_empty()).then_some(ETCD_ROWS_HEADER);
-        let path = export::page_request_path(from, view, bytes_max) + cut;
+        let header = (!snapshot_query.is_empty()).then_some(ETCD_ROWS_HEADER);
+        let path = export::page_request_path(from, view, bytes_max) + snapshot_query;
         if path.len() > PATH_BYTES_MAX {
-            let path = export::path_for_post_request(view, bytes_max) + cut;
+            let path = export::path_for_post_request(view, bytes_max) + snapshot_query;
             return self.client.request("POST", &path, header, &unescape(from).unwrap_or_default()).await;
         }
         self.client.request("GET", &path, header, &[]).await
@@ -177,11 +177,12 @@ impl<'a> Reader<'a> {
 
     /// Reads a page, and then pauses as long as the rate limit requires.
     pub async fn page(&self, from: &str, view: Option<&str>) -> Result<Page> {
-        let cut =
-            self.snapshot.as_deref().map_or_else(String::new, |cut| format!("&{}", export::snapshot_parameter(cut)));
-        let view = view.filter(|_| cut.is_empty());
-        let answer = self.export(from, view, &cut).await?;
-        let page: Page = if cut.is_empty() { parse_response(&answer)? } else { parse_snapshot_response(&answer)? };
+        let snapshot_query =
+            self.snapshot.as_deref().map_or_else(String::new, |id| format!("&{}", export::snapshot_parameter(id)));
+        let view = view.filter(|_| snapshot_query.is_empty());
+        let response = self.export(from, view, &snapshot_query).await?;
+        let page: Page =
+            if snapshot_query.is_empty() { parse_response(&response)? } else { parse_snapshot_response(&response)? };
         let rest = self.meter.lock().expect("no holder panics").count(page.rows.len(), self.pace, self.env.now());
         if let Some(rest) = rest {
             self.env.sleep(rest).await;

@@ -38,7 +38,7 @@ impl Backup {
                 (Some(link), None) => find_base(later, link, before_reading)?,
                 (Some(link), Some(dir)) => open_base(&dir, later, link, before_reading)?,
                 (None, Some(dir)) => {
-                    let full = later.folder.display();
+                    let full = later.dir.display();
                     let other = dir.display();
                     return Err(Error::refused(format_args!(
                         "{full} is a full backup, and does not build on {other}; name the oldest first"
@@ -55,10 +55,10 @@ impl Backup {
     /// Returns the link that a new increment on this backup records. Fails if the chain is at its maximum length.
     pub(crate) fn link(&self) -> Result<Link> {
         if self.earlier.len() + 1 >= CHAIN_MAX {
-            let dir = self.folder.display();
+            let dir = self.dir.display();
             return Err(Error::refused(format_args!("{dir} ends a chain of {CHAIN_MAX} backups; make a full one")));
         }
-        Ok(Link { digest: self.digest, folder: self.folder.to_string_lossy().into_owned() })
+        Ok(Link { digest: self.digest, folder: self.dir.to_string_lossy().into_owned() })
     }
 }
 
@@ -66,7 +66,7 @@ impl Backup {
 fn find_base(increment: &Backup, link: &Link, before_reading: &mut dyn FnMut(&Path)) -> Result<Backup> {
     let made_in = Path::new(&link.folder);
     // Backups are usually moved together.
-    let beside = increment.folder.parent().zip(made_in.file_name()).map(|(parent, name)| parent.join(name));
+    let beside = increment.dir.parent().zip(made_in.file_name()).map(|(parent, name)| parent.join(name));
     // A failed listing is reported below, since it may be the reason why the backup is not found.
     let may_exist = |dir: &&Path| !increment.repository.names_if_exists(dir).is_ok_and(|names| names.is_empty());
     let mut errors = Vec::new();
@@ -82,7 +82,7 @@ fn find_base(increment: &Backup, link: &Link, before_reading: &mut dyn FnMut(&Pa
                        `ctl backup` takes each earlier one with --since";
         Error::new(ErrorKind::NotFound, message)
     });
-    let increment = increment.folder.display();
+    let increment = increment.dir.display();
     Err(cause.context(format_args!("{increment} is an increment, and needs the backup that was in {:?}", link.folder)))
 }
 
@@ -94,7 +94,7 @@ fn open_base(dir: &Path, increment: &Backup, link: &Link, before_reading: &mut d
         return Ok(base);
     }
     let base = dir.display();
-    let increment = increment.folder.display();
+    let increment = increment.dir.display();
     let message =
         format!("{increment} does not build on {base}, but on another backup, which was in {:?}", link.folder);
     Err(Error::new(ErrorKind::NotFound, message))

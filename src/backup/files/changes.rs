@@ -130,15 +130,9 @@ mod tests {
 
     /// Saves `pairs` in shards with the given `boundaries`. Two of every three shards are copied twice, as happens
     /// after a lost response, or after an export that fails before its last page.
-    fn save(
-        repository: &Repository,
-        folder: &Path,
-        base: Option<&Backup>,
-        pairs: &Pairs,
-        boundaries: &BTreeSet<Vec<u8>>,
-    ) {
-        let _lock = lock(repository, folder).unwrap();
-        let mut backup = Backup::begun(repository, folder).unwrap();
+    fn save(repository: &Repository, dir: &Path, base: Option<&Backup>, pairs: &Pairs, boundaries: &BTreeSet<Vec<u8>>) {
+        let _lock = lock(repository, dir).unwrap();
+        let mut backup = Backup::begun(repository, dir).unwrap();
         backup.since = base.map(|base| base.link().unwrap());
         let mut changes = base.map(Changes::new);
         for (number, end) in boundaries.iter().cloned().chain([Vec::new()]).enumerate() {
@@ -155,9 +149,9 @@ mod tests {
             };
             let page = page_before(None);
             let broken = page_before(Some(Next { from: escape(&end), view: "1".into() }));
-            let failed_try = [None, Some(&broken), Some(&page)][number % 3];
+            let failed_attempt = [None, Some(&broken), Some(&page)][number % 3];
             let mut lines = all_rows(&page);
-            for page in failed_try.into_iter().chain([&page]) {
+            for page in failed_attempt.into_iter().chain([&page]) {
                 let Some(changes) = &mut changes else { break };
                 changes.begin_file(&backup.end).unwrap();
                 lines = changes.of_page(page).unwrap();
@@ -189,9 +183,9 @@ mod tests {
             let (all, repository) = temporary_repository(Formats::default());
             let mut base = None;
             for (number, (pairs, boundaries)) in states.iter().enumerate() {
-                let folder = all.path().join(number.to_string());
-                save(&repository, &folder, base.as_ref(), pairs, boundaries);
-                let backup = Backup::open(&repository, &folder).unwrap();
+                let dir = all.path().join(number.to_string());
+                save(&repository, &dir, base.as_ref(), pairs, boundaries);
+                let backup = Backup::open(&repository, &dir).unwrap();
                 prop_assert_eq!(backup.verify(), Ok(()));
                 prop_assert_eq!(&Rows::new(&backup, &[]).batch(&[]).unwrap(), pairs);
                 let later = Rows::new(&backup, &from).batch(&[]).unwrap();

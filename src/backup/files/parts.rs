@@ -33,7 +33,7 @@ pub(crate) const LAST_LINE: &str = "# end";
 /// The prefix of the cluster id. Early releases wrote no comments between the first line and the last.
 pub(crate) const CLUSTER: &str = "# cluster ";
 /// The prefix of the id of the consistent snapshot from which the rows were read.
-const CUT: &str = "# cut ";
+const SNAPSHOT_ID: &str = "# cut ";
 /// The prefix of the [`Metadata`], as JSON.
 pub(crate) const METADATA: &str = "# metadata ";
 /// Marks a backup of an early release whose cluster exported no TTLs.
@@ -72,14 +72,14 @@ fn is_unfinished(name: &str) -> bool {
 pub struct Link {
     /// See [`Backup::digest()`].
     pub digest: u64,
-    /// The directory of the base when the increment was made.
+    /// The directory of the base when the increment was made. The field name is part of the stored format.
     pub folder: String,
 }
 
 /// A backup, as described by the complete files in its directory.
 pub struct Backup {
     pub(crate) repository: Repository,
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     pub(crate) files: Vec<PathBuf>,
     /// The escaped first key of each file.
     pub(crate) starts: Vec<String>,
@@ -104,7 +104,7 @@ pub struct Backup {
     pub bytes: u64,
     pub(crate) cluster: Option<u64>,
     /// The id of the consistent snapshot, if all files were read from the same one.
-    pub(crate) cut: Option<String>,
+    pub(crate) snapshot_id: Option<String>,
     /// The highest [stamp](crate::Entry::stamp) among the files.
     pub(crate) stamp: Option<u64>,
     pub(crate) metadata: Option<Metadata>,
@@ -151,7 +151,7 @@ impl Backup {
     fn empty(repository: &Repository, dir: &Path) -> Backup {
         Backup {
             repository: repository.clone(),
-            folder: dir.into(),
+            dir: dir.into(),
             files: Vec::new(),
             starts: Vec::new(),
             sizes: Vec::new(),
@@ -164,7 +164,7 @@ impl Backup {
             lacks_etcd_rows: false,
             bytes: 0,
             cluster: None,
-            cut: None,
+            snapshot_id: None,
             stamp: None,
             metadata: None,
             lacks_users: false,
@@ -177,7 +177,7 @@ impl Backup {
     pub(crate) fn open_alone(repository: &Repository, dir: &Path) -> Result<Backup> {
         Backup::open_whole(repository, dir, |backup| {
             let since = backup.since.as_ref().map_or_else(String::new, |link| format!(" --since {}", link.folder));
-            format!("; or if the backup was interrupted, `ctl backup {}{since}` completes it", backup.folder.display())
+            format!("; or if the backup was interrupted, `ctl backup {}{since}` completes it", backup.dir.display())
         })
     }
 
@@ -189,7 +189,7 @@ impl Backup {
 
     fn open_whole(repository: &Repository, dir: &Path, other_remedy: impl Fn(&Backup) -> String) -> Result<Backup> {
         let backup = Backup::read_files(repository, dir, PUT_BACK)?;
-        let shown = backup.folder.display().to_string();
+        let shown = backup.dir.display().to_string();
         let next = backup.next_path(backup.extension());
         match backup.files.len() {
             _ if backup.is_complete() => Ok(backup),
@@ -238,8 +238,8 @@ impl Backup {
     }
 
     /// Returns the directories of the chain that ends in this backup, starting with the full backup.
-    pub fn folders(&self) -> Vec<&Path> {
-        self.earlier.iter().chain([self]).map(|backup| backup.folder.as_path()).collect()
+    pub fn dirs(&self) -> Vec<&Path> {
+        self.earlier.iter().chain([self]).map(|backup| backup.dir.as_path()).collect()
     }
 
     /// Returns the cluster id. Early releases do not record it.
@@ -259,8 +259,8 @@ impl Backup {
     }
 
     /// Returns the id of the consistent snapshot, if all files were read from the same one.
-    pub fn cut(&self) -> Option<ConsistentSnapshotId> {
-        self.cut.as_ref()?.parse().ok()
+    pub fn snapshot_id(&self) -> Option<ConsistentSnapshotId> {
+        self.snapshot_id.as_ref()?.parse().ok()
     }
 
     /// Makes a restore give each key the TTL that it had left in the backup, regardless of the backup's age.
@@ -269,8 +269,8 @@ impl Backup {
     }
 
     /// Returns whether all files were read from the same consistent snapshot.
-    pub fn is_of_one_moment(&self) -> bool {
-        self.cut.is_some()
+    pub fn is_consistent(&self) -> bool {
+        self.snapshot_id.is_some()
     }
 
     /// Returns the number of keys, excluding the rows of the etcd layer.
@@ -280,12 +280,7 @@ impl Backup {
 
     /// Returns what the backup contains.
     pub fn size(&self) -> BackupSize {
-        BackupSize {
-            keys: self.keys(),
-            shards: self.shards(),
-            bytes: self.bytes,
-            is_consistent: self.is_of_one_moment(),
-        }
+        BackupSize { keys: self.keys(), shards: self.shards(), bytes: self.bytes, is_consistent: self.is_consistent() }
     }
 
     /// Returns the exclusive end of the keys outside the etcd layer. An empty end means the end of all keys.
@@ -295,18 +290,18 @@ impl Backup {
 
     /// Returns whether the backup has etcd keyspaces that can be restored.
     pub fn has_keyspaces(&self) -> bool {
-        self.etcd_rows > 1 && self.is_of_one_moment()
+        self.etcd_rows > 1 && self.is_consistent()
     }
 
     /// Returns a warning for each part of the cluster that the backup lacks, or has in an outdated state.
     pub fn gaps(&self) -> Vec<&'static str> {
         let gaps = [
             (
-                !self.is_of_one_moment(),
+                !self.is_consistent(),
                 "the backup is per shard: each file shows a moment of its own, and may have a part of a transaction",
             ),
             (
-                self.lacks_etcd_rows || self.etcd_rows > 0 && !self.is_of_one_moment(),
+                self.lacks_etcd_rows || self.etcd_rows > 0 && !self.is_consistent(),
                 "the backup leaves out the keyspaces of etcd's API, since only a backup of one moment keeps them whole",
             ),
             (self.lacks_ttls, "the backup lacks lifetimes, since an older build took part: those keys will stay"),
@@ -326,7 +321,7 @@ impl Backup {
     /// Returns a placeholder for this backup as it will be once its files reach the escaped key `end`. The placeholder
     /// serves only to start a [`Writer`](super::writer::Writer) at that key.
     pub(crate) fn continued_to(&self, end: String) -> Backup {
-        Backup { since: self.since.clone(), end, ..Backup::empty(&self.repository, &self.folder) }
+        Backup { since: self.since.clone(), end, ..Backup::empty(&self.repository, &self.dir) }
     }
 
     /// Returns an increment on this backup whose only file is a sorted run of [folded points](crate::points).
@@ -334,10 +329,10 @@ impl Backup {
         Backup {
             files: vec![path],
             starts: vec![String::new()],
-            since: Some(Link { digest: self.digest, folder: self.folder.to_string_lossy().into_owned() }),
+            since: Some(Link { digest: self.digest, folder: self.dir.to_string_lossy().into_owned() }),
             cluster: self.cluster,
-            cut: self.cut.clone(),
-            ..Backup::empty(scratch, &self.folder)
+            snapshot_id: self.snapshot_id.clone(),
+            ..Backup::empty(scratch, &self.dir)
         }
     }
 
@@ -349,7 +344,7 @@ impl Backup {
             starts: backup.starts.clone(),
             sizes: backup.sizes.clone(),
             since: backup.since.clone(),
-            ..Backup::empty(&backup.repository, &backup.folder)
+            ..Backup::empty(&backup.repository, &backup.dir)
         };
         self.earlier = base.earlier.iter().chain([base]).map(link).collect();
     }
@@ -361,24 +356,22 @@ impl Backup {
     /// Removes the files in reverse order, so that a crash leaves a valid prefix of the backup.
     pub(crate) fn discard(&mut self) -> Result<()> {
         // On storage without locks, another backup may have continued these files and reported them as complete.
-        if self.repository.names(&self.folder)?.iter().filter(|name| is_file_of_backup(name)).count() > self.files.len()
-        {
-            return Err(Error::refused(format_args!("another backup into {} has added files", self.folder.display())));
+        if self.repository.names(&self.dir)?.iter().filter(|name| is_file_of_backup(name)).count() > self.files.len() {
+            return Err(Error::refused(format_args!("another backup into {} has added files", self.dir.display())));
         }
         for path in self.files.iter().rev() {
             self.repository.remove(path)?;
         }
-        *self = Backup {
-            cluster: self.cluster,
-            since: self.since.clone(),
-            ..Backup::empty(&self.repository, &self.folder)
-        };
+        *self =
+            Backup { cluster: self.cluster, since: self.since.clone(), ..Backup::empty(&self.repository, &self.dir) };
         Ok(())
     }
 
     /// Records the snapshot of the next file. The backup stays consistent only if all files have the same snapshot.
-    fn add_cut(&mut self, cut: Option<&str>) {
-        self.cut = cut.filter(|_| self.files.is_empty() || self.cut.as_deref() == cut).map(String::from);
+    fn add_snapshot_id(&mut self, snapshot_id: Option<&str>) {
+        self.snapshot_id = snapshot_id
+            .filter(|_| self.files.is_empty() || self.snapshot_id.as_deref() == snapshot_id)
+            .map(String::from);
     }
 
     fn extension(&self) -> &'static str {
@@ -386,7 +379,7 @@ impl Backup {
     }
 
     fn next_path(&self, extension: &str) -> PathBuf {
-        self.folder.join(format!("{:06}{extension}", self.files.len() + 1))
+        self.dir.join(format!("{:06}{extension}", self.files.len() + 1))
     }
 
     /// Adds the next file. Returns `None` if the file is corrupt or does not follow the previous one.
@@ -397,13 +390,13 @@ impl Backup {
         let (end, comments) = of_increment.unwrap_or(&file.comments).strip_prefix(&range)?.split_once('\n')?;
         let after = |start: &str| comments.lines().find_map(|line| line.strip_prefix(start));
         let cluster = after(CLUSTER).and_then(|id| id.parse().ok());
-        let is_sound = sum == format!("{:08x}", file.sum.finalize()) && rows == file.rows.to_string();
+        let is_valid = sum == format!("{:08x}", file.sum.finalize()) && rows == file.rows.to_string();
         self.metadata = after(METADATA).map(serde_json::from_str).transpose().ok()?;
         self.lacks_users = after(PROTECTED).is_some();
         self.lacks_ttls |= cluster.is_none() || after(UNTIMED).is_some();
         self.lacks_etcd_rows = after(WITHOUT_ETCD).is_some();
         self.etcd_rows += after(ETCD_ROWS).map_or(Ok(0), str::parse).ok()?;
-        self.add_cut(after(CUT));
+        self.add_snapshot_id(after(SNAPSHOT_ID));
         self.stamp = self.stamp.max(after(STAMP).map(str::parse).transpose().ok()?);
         self.rows += after(KEYS).map_or(Ok(file.rows), str::parse).ok()?;
         self.starts.push(std::mem::replace(&mut self.end, end.to_owned()));
@@ -416,8 +409,8 @@ impl Backup {
         let is_same_link = digest(&self.since) == digest(&since) || self.files.is_empty();
         self.since = since;
         let is_same_cluster = std::mem::replace(&mut self.cluster, cluster) == cluster || self.files.is_empty();
-        let is_sound = is_sound && self.etcd_rows <= self.rows;
-        (is_sound && is_same_cluster && is_same_link && of_increment.is_some() == self.since.is_some()).then_some(())
+        let is_valid = is_valid && self.etcd_rows <= self.rows;
+        (is_valid && is_same_cluster && is_same_link && of_increment.is_some() == self.since.is_some()).then_some(())
     }
 }
 
@@ -435,7 +428,7 @@ pub(crate) struct Writer {
     /// Whether the writer has seen the row that reserves the range of the etcd layer.
     is_in_etcd_rows: bool,
     cluster: u64,
-    cut: Option<String>,
+    snapshot_id: Option<String>,
     stamp: Option<u64>,
     /// The escaped start of the file's range.
     start: String,
@@ -445,14 +438,14 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Starts the next file of `backup`, for the keys of `cluster` up to `end`.
-    pub fn new(backup: &Backup, cluster: u64, cut: Option<&str>, end: &str) -> Result<Self> {
-        Writer::in_slot(0, backup, cluster, cut, end)
+    pub fn new(backup: &Backup, cluster: u64, snapshot_id: Option<&str>, end: &str) -> Result<Self> {
+        Writer::in_slot(0, backup, cluster, snapshot_id, end)
     }
 
     /// Starts a file like [`Self::new`], under the temporary name for `slot`.
-    pub fn in_slot(slot: usize, backup: &Backup, cluster: u64, cut: Option<&str>, end: &str) -> Result<Self> {
+    pub fn in_slot(slot: usize, backup: &Backup, cluster: u64, snapshot_id: Option<&str>, end: &str) -> Result<Self> {
         let name = unfinished(slot);
-        let file = backup.repository.create_text(&backup.folder.join(&name), &backup.next_path(backup.extension()))?;
+        let file = backup.repository.create_text(&backup.dir.join(&name), &backup.next_path(backup.extension()))?;
         let sum = crc32fast::Hasher::new();
         let mut writer = Writer {
             file,
@@ -464,7 +457,7 @@ impl Writer {
             etcd_rows: 0,
             is_in_etcd_rows: false,
             cluster,
-            cut: cut.map(String::from),
+            snapshot_id: snapshot_id.map(String::from),
             stamp: None,
             start: backup.end.clone(),
             end: end.into(),
@@ -474,8 +467,8 @@ impl Writer {
         if let Some(link) = &backup.since {
             writer.write(&format!("{SINCE}{}\n", serde_json::to_string(link).expect("a link is JSON")))?;
         }
-        if let Some(cut) = cut {
-            writer.write(&format!("{CUT}{cut}\n"))?;
+        if let Some(snapshot_id) = snapshot_id {
+            writer.write(&format!("{SNAPSHOT_ID}{snapshot_id}\n"))?;
         }
         Ok(writer)
     }
@@ -530,16 +523,16 @@ impl Writer {
         if self.end.is_empty() {
             // Remove unused temporary files before the last file gets its name, because no command resumes a complete
             // backup.
-            for name in backup.repository.names(&backup.folder)? {
+            for name in backup.repository.names(&backup.dir)? {
                 if is_unfinished(&name) && name != self.name {
-                    backup.repository.remove(&backup.folder.join(name))?;
+                    backup.repository.remove(&backup.dir.join(name))?;
                 }
             }
         }
         let path = backup.next_path(backup.extension());
         self.file.finish(&path)?;
         backup.metadata = metadata;
-        backup.add_cut(self.cut.as_deref());
+        backup.add_snapshot_id(self.snapshot_id.as_deref());
         backup.stamp = backup.stamp.max(self.stamp);
         backup.files.push(path);
         backup.rows += self.keys;
@@ -580,11 +573,11 @@ mod tests {
             Backup::open_alone(&repository, dir)
                 .is_err_and(|error| error.proves_loss() && error.to_string().contains(name))
         };
-        let sound = fs::read(&found.files[1]).unwrap();
-        for byte in 0..sound.len() - 1 {
-            let mut damaged = sound.clone();
-            damaged[byte] ^= 1;
-            fs::write(&found.files[1], damaged).unwrap();
+        let intact = fs::read(&found.files[1]).unwrap();
+        for byte in 0..intact.len() - 1 {
+            let mut corrupted = intact.clone();
+            corrupted[byte] ^= 1;
+            fs::write(&found.files[1], corrupted).unwrap();
             assert!(is_refused("000002.rows"), "a change of byte {byte}");
         }
         let mut first =
@@ -594,25 +587,29 @@ mod tests {
         fs::remove_file(&found.files[0]).unwrap();
         assert!(is_refused("000002.rows"), "the file before it is missing");
         // Under the first name, the second file has a valid checksum, but its range does not begin at the first key.
-        fs::write(&found.files[0], sound).unwrap();
+        fs::write(&found.files[0], intact).unwrap();
         assert!(is_refused("000001.rows"));
     }
 
     #[test]
     fn files_show_one_moment_only_if_all_name_one_cut() {
         let (dir, repository) = temporary_repository(Formats::default());
-        let is_one = |cuts: &[Option<&str>]| {
+        let is_one = |snapshot_ids: &[Option<&str>]| {
             let mut backup = Backup::empty(&repository, dir.path());
-            for cut in cuts {
-                backup.add_cut(*cut);
+            for snapshot_id in snapshot_ids {
+                backup.add_snapshot_id(*snapshot_id);
                 backup.files.push(PathBuf::new());
             }
-            backup.is_of_one_moment()
+            backup.is_consistent()
         };
         let a = Some("a");
         let b = Some("b");
         assert!(is_one(&[a, a, a]));
-        assert!(![[a, b, b], [a, b, a], [None, a, a], [a, None, a], [a, a, None]].iter().any(|cuts| is_one(cuts)));
+        assert!(
+            ![[a, b, b], [a, b, a], [None, a, a], [a, None, a], [a, a, None]]
+                .iter()
+                .any(|snapshot_ids| is_one(snapshot_ids))
+        );
     }
 
     #[test]

@@ -187,7 +187,7 @@ impl Backup {
         let mut count = 0;
         self.for_each_row(|_, _| count += 1)?;
         if count != self.rows {
-            let dir = self.folder.display();
+            let dir = self.dir.display();
             return Err(Error::corrupt(format_args!("{dir} should have {} keys, and gives {count}", self.rows)));
         }
         Ok(())

@@ -21,14 +21,14 @@ const GAP_MAX: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Point {
     /// The directory of the full backup with which the point is stored.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// The Unix time in seconds, raised if necessary to exceed the number of the previous point. The numbers thus order
     /// the points of a chain despite clock jumps, and order the points of two writers by time.
     pub number: u64,
     /// The Unix time in whole seconds, which is never earlier than the snapshot.
     pub time: Duration,
     /// The snapshot whose state the point restores.
-    pub cut: ConsistentSnapshotId,
+    pub snapshot_id: ConsistentSnapshotId,
     /// The snapshot of the previous point, or `None` if the changes before this point are unknown.
     pub since: Option<ConsistentSnapshotId>,
 }
@@ -40,18 +40,19 @@ pub fn is_point(name: &str) -> bool {
 
 impl Point {
     /// Parses the file name of a point that belongs to the full backup in `dir`.
-    pub fn named(folder: &Path, name: &str) -> Option<Point> {
-        let [number, time, cut, since] = name.strip_suffix(EXTENSION)?.split('-').collect::<Vec<_>>()[..] else {
+    pub fn named(dir: &Path, name: &str) -> Option<Point> {
+        let [number, time, snapshot_id, since] = name.strip_suffix(EXTENSION)?.split('-').collect::<Vec<_>>()[..]
+        else {
             return None;
         };
         let [year, month, day_and_hour, minute, second] =
             [0..4, 4..6, 6..11, 11..13, 13..16].map(|part| time.get(part));
         let time = humantime::parse_rfc3339(&format!("{}-{}-{}:{}:{}", year?, month?, day_and_hour?, minute?, second?));
         let point = Point {
-            folder: folder.into(),
+            dir: dir.into(),
             number: number.parse().ok()?,
             time: time.ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?,
-            cut: cut.parse().ok()?,
+            snapshot_id: snapshot_id.parse().ok()?,
             since: if since == NO_LINK { None } else { Some(since.parse().ok()?) },
         };
         Some(point).filter(|point| point.name() == name)
@@ -59,8 +60,8 @@ impl Point {
 
     /// Returns the file name, `NUMBER-TIME-SNAPSHOT-SINCE.point`.
     pub fn name(&self) -> String {
-        let since = self.since.map_or(NO_LINK.into(), |cut| cut.to_string());
-        format!("{:010}-{}-{}-{since}{EXTENSION}", self.number, self.date().replace(['-', ':'], ""), self.cut)
+        let since = self.since.map_or(NO_LINK.into(), |snapshot_id| snapshot_id.to_string());
+        format!("{:010}-{}-{}-{since}{EXTENSION}", self.number, self.date().replace(['-', ':'], ""), self.snapshot_id)
     }
 
     /// Formats the point's time as an RFC 3339 timestamp.
@@ -70,7 +71,7 @@ impl Point {
 
     /// Returns the path of the point's file.
     pub fn path(&self) -> PathBuf {
-        self.folder.join(POINTS).join(self.name())
+        self.dir.join(POINTS).join(self.name())
     }
 }
 
@@ -78,7 +79,7 @@ impl Point {
 #[derive(Clone, Copy, Debug)]
 pub struct Root {
     /// The backup's snapshot, which one point in its directory shares.
-    pub cut: ConsistentSnapshotId,
+    pub snapshot_id: ConsistentSnapshotId,
     /// The cluster id.
     pub cluster: u64,
 }
@@ -137,8 +138,8 @@ impl Catalog {
         let mut places: BTreeMap<ConsistentSnapshotId, (usize, u64)> = BTreeMap::new();
         let mut catalog = Catalog { points: Vec::new() };
         for (place, point) in points.into_iter().enumerate() {
-            let root = roots.get(&point.folder).filter(|root| root.cut == point.cut);
-            let before = point.since.and_then(|cut| places.get(&cut));
+            let root = roots.get(&point.dir).filter(|root| root.snapshot_id == point.snapshot_id);
+            let before = point.since.and_then(|snapshot_id| places.get(&snapshot_id));
             let follows_gap = point.since.is_some() && before.is_none();
             let restorable = match (root, before) {
                 (Some(root), _) => Some(Restorable { before: None, cluster: root.cluster, follows_gap }),
@@ -146,8 +147,8 @@ impl Catalog {
                 (None, None) => None,
             };
             match restorable {
-                Some(Restorable { cluster, .. }) => places.insert(point.cut, (place, cluster)),
-                None => places.remove(&point.cut),
+                Some(Restorable { cluster, .. }) => places.insert(point.snapshot_id, (place, cluster)),
+                None => places.remove(&point.snapshot_id),
             };
             catalog.points.push((point, restorable));
         }
@@ -231,20 +232,21 @@ mod tests {
     /// Builds a catalog. Each point is a directory, a number, a time, a snapshot id, and the previous snapshot id or
     /// zero. Each root is a directory and a snapshot id.
     fn catalog(points: &[(&str, u64, u64, u64, u64)], roots: &[(&str, u64)]) -> Catalog {
-        let points = points.iter().map(|&(folder, number, time, cut, since)| Point {
-            folder: folder.into(),
+        let points = points.iter().map(|&(dir, number, time, snapshot_id, since)| Point {
+            dir: dir.into(),
             number,
             time: Duration::from_secs(time),
-            cut: ConsistentSnapshotId(cut),
+            snapshot_id: ConsistentSnapshotId(snapshot_id),
             since: (since > 0).then_some(ConsistentSnapshotId(since)),
         });
-        let roots =
-            roots.iter().map(|&(folder, cut)| (folder.into(), Root { cut: ConsistentSnapshotId(cut), cluster: 7 }));
+        let roots = roots.iter().map(|&(dir, snapshot_id)| {
+            (dir.into(), Root { snapshot_id: ConsistentSnapshotId(snapshot_id), cluster: 7 })
+        });
         Catalog::new(points.collect(), &roots.collect())
     }
 
-    fn cuts(chain: Option<Chain>) -> Vec<u64> {
-        chain.iter().flat_map(|chain| &chain.points).map(|point| point.cut.0).collect()
+    fn snapshot_ids(chain: Option<Chain>) -> Vec<u64> {
+        chain.iter().flat_map(|chain| &chain.points).map(|point| point.snapshot_id.0).collect()
     }
 
     #[test]
@@ -260,11 +262,11 @@ mod tests {
         // The response for snapshot 2 was lost, and the backup in `b` is not complete.
         let points =
             [("a", 1, 10, 1, 0), ("a", 2, 15, 2, 1), ("a", 2, 16, 3, 1), ("b", 3, 20, 4, 3), ("b", 4, 25, 5, 4)];
-        assert_eq!(cuts(catalog(&points, &[("a", 1)]).latest(|_| true)), [1, 3, 4, 5]);
-        assert_eq!(cuts(catalog(&points, &[("a", 1), ("b", 4)]).latest(|_| true)), [4, 5]);
-        assert_eq!(cuts(catalog(&points, &[("b", 1)]).latest(|_| true)), [0; 0]);
+        assert_eq!(snapshot_ids(catalog(&points, &[("a", 1)]).latest(|_| true)), [1, 3, 4, 5]);
+        assert_eq!(snapshot_ids(catalog(&points, &[("a", 1), ("b", 4)]).latest(|_| true)), [4, 5]);
+        assert_eq!(snapshot_ids(catalog(&points, &[("b", 1)]).latest(|_| true)), [0; 0]);
         let without_one = [points[0], points[1], points[3], points[4]];
-        assert_eq!(cuts(catalog(&without_one, &[("a", 1)]).latest(|_| true)), [1, 2]);
+        assert_eq!(snapshot_ids(catalog(&without_one, &[("a", 1)]).latest(|_| true)), [1, 2]);
     }
 
     #[test]
@@ -272,7 +274,7 @@ mod tests {
         let points =
             [("a", 1, 10, 1, 0), ("a", 2, 15, 2, 1), ("a", 3, 90, 3, 2), ("a", 4, 95, 4, 3), ("a", 5, 99, 5, 0)];
         let catalog = catalog(&points, &[("a", 1)]);
-        let last = |time| cuts(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
+        let last = |time| snapshot_ids(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
         assert_eq!([9, 10, 14, 15, 16, 89, 94, 95, 99].map(last), [0, 1, 1, 2, 0, 0, 3, 4, 0]);
         assert_eq!(Vec::from_iter(catalog.periods().iter().map(|period| period.points)), [2, 2]);
     }
@@ -280,9 +282,11 @@ mod tests {
     #[test]
     fn a_time_that_the_clock_has_shown_twice_gives_no_point() {
         let times = [100, 120, 140, 112, 132, 152, 172];
-        let points = Vec::from_iter((1..).zip(times).map(|(cut, time)| ("a", cut, time, cut, cut - 1)));
+        let points = Vec::from_iter(
+            (1..).zip(times).map(|(snapshot_id, time)| ("a", snapshot_id, time, snapshot_id, snapshot_id - 1)),
+        );
         let catalog = catalog(&points, &[("a", 1)]);
-        let last = |time| cuts(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
+        let last = |time| snapshot_ids(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
         assert_eq!([111, 112, 133, 140, 153, 171, 172].map(last), [1, 0, 0, 0, 0, 6, 7]);
     }
 
@@ -290,7 +294,7 @@ mod tests {
     fn a_missing_point_ends_a_period() {
         let points = [("a", 1, 10, 1, 0), ("b", 3, 20, 3, 2), ("b", 4, 25, 4, 3)];
         let catalog = catalog(&points, &[("a", 1), ("b", 3)]);
-        let last = |time| cuts(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
+        let last = |time| snapshot_ids(catalog.at(Duration::from_secs(time))).pop().unwrap_or(0);
         assert_eq!([10, 17, 22].map(last), [1, 0, 3]);
     }
 }

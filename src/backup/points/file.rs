@@ -124,8 +124,8 @@ pub(super) fn read_point(
         sum.update(line.as_bytes());
         line = next_line()?;
         if let Some(stored) = line.strip_prefix(LAST_LINE) {
-            let is_sound = stored.trim() == format!("{:08x}", sum.finalize()) && next_line()?.trim().is_empty();
-            return if is_sound { Ok(()) } else { Err(corrupt_point(&path)) };
+            let is_valid = stored.trim() == format!("{:08x}", sum.finalize()) && next_line()?.trim().is_empty();
+            return if is_valid { Ok(()) } else { Err(corrupt_point(&path)) };
         }
         let item =
             line.strip_suffix('\n').and_then(|line| parse(line, &mut reader)).ok_or_else(|| corrupt_point(&path))?;

@@ -67,8 +67,8 @@ impl Fold {
     /// resulting backup is used.
     pub fn new(full: Backup, chain: &Chain, scratch: Repository) -> Result<Fold> {
         let root = &chain.points[0];
-        if full.cut() != Some(root.cut) || full.cluster != Some(chain.cluster) || full.since.is_some() {
-            let dir = full.folder.display();
+        if full.snapshot_id() != Some(root.snapshot_id) || full.cluster != Some(chain.cluster) || full.since.is_some() {
+            let dir = full.dir.display();
             return Err(Error::corrupt(format_args!(
                 "{dir} has another backup than the one on which its points build"
             )));

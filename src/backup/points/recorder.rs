@@ -52,7 +52,7 @@ impl ClockReading {
 
 impl Snapshot {
     /// Returns the id, for a full backup of the same moment.
-    pub fn cut(&self) -> ConsistentSnapshotId {
+    pub fn id(&self) -> ConsistentSnapshotId {
         self.id
     }
 
@@ -132,7 +132,7 @@ impl Recorder {
     /// Makes the next point link to `point`, if the nodes still belong to its `cluster`.
     pub fn link_to(&mut self, point: &Point, cluster: u64, position: Option<Position>) {
         probe!(Backups, position.is_some(), "a continuous backup goes on from its last point");
-        self.last = Some(LastPoint { snapshot: point.cut, cluster, position });
+        self.last = Some(LastPoint { snapshot: point.snapshot_id, cluster, position });
     }
 
     /// Makes the next point begin a new chain.
@@ -191,10 +191,10 @@ impl Recorder {
         }
         let seconds = snapshot.taken.latest_seconds_since(self.last_reading);
         let mut point = Point {
-            folder: dir.into(),
+            dir: dir.into(),
             number: self.next_number.max(seconds),
             time: Duration::from_secs(seconds),
-            cut: snapshot.id,
+            snapshot_id: snapshot.id,
             since: None,
         };
         // A full backup reads its users and settings at its end, which may be hours after this snapshot.
@@ -224,8 +224,11 @@ impl Recorder {
         let bytes = writer.finish(&point)?;
         // Only a durable point advances the position.
         self.next_number = point.number + 1;
-        self.last =
-            Some(LastPoint { snapshot: point.cut, cluster: position.cluster(), position: Some(position.clone()) });
+        self.last = Some(LastPoint {
+            snapshot: point.snapshot_id,
+            cluster: position.cluster(),
+            position: Some(position.clone()),
+        });
         self.last_reading = Some(snapshot.taken);
         self.metadata = Some(metadata);
         Ok(Recorded { point, bytes })

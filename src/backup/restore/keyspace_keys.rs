@@ -26,7 +26,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     keyspaces::Keyspaces,
-    load::Tries,
+    load::RetryOptions,
     saved_keyspace::SavedKeyspace,
     undo::{Mode, Preview, Selection, require_protection},
 };
@@ -37,7 +37,7 @@ const STEP_BYTES: usize = 512 << 10;
 /// The bytes that a change adds to a write, beside its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 32;
 /// The number of attempts for a step whose read is stale by the time of its write.
-const STEP_TRIES_MAX: usize = 10;
+const STEP_ATTEMPTS_MAX: usize = 10;
 
 /// The result of a restore of some keys of a keyspace.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,9 +56,9 @@ impl SavedKeyspace<'_> {
         nodes: &[String],
         selection: &Selection,
         mode: Mode,
-        tries: Tries,
+        retry: RetryOptions,
     ) -> Result<Preview> {
-        let tool = ToolClient::for_restore(env, nodes, tries.give_up);
+        let tool = ToolClient::for_restore(env, nodes, retry.give_up);
         selection.check(&tool, self.backup, mode, || Ok(self.keys(&selection.range)?.next()?.is_some())).await?;
         let mut walk = Walk::new(&tool, self, selection, mode);
         walk.run(Pass::Preview, &|_| {}).await?;
@@ -67,8 +67,13 @@ impl SavedKeyspace<'_> {
 
     /// Compares all keys with those of the cluster's keyspace, for a restore that replaces it. Returns `None` if the
     /// cluster's keyspace is not in use.
-    pub async fn preview_replacement(&self, env: &Platform, nodes: &[String], tries: Tries) -> Result<Option<Preview>> {
-        let tool = ToolClient::for_restore(env, nodes, tries.give_up);
+    pub async fn preview_replacement(
+        &self,
+        env: &Platform,
+        nodes: &[String],
+        retry: RetryOptions,
+    ) -> Result<Option<Preview>> {
+        let tool = ToolClient::for_restore(env, nodes, retry.give_up);
         require_protection(&tool, self.backup).await?;
         let present = Keyspaces::of(&tool).list().await?;
         if present.iter().all(|keyspace| keyspace.name != self.name || keyspace.is_free()) {
@@ -88,10 +93,10 @@ impl SavedKeyspace<'_> {
         nodes: &[String],
         selection: &Selection,
         mode: Mode,
-        tries: Tries,
+        retry: RetryOptions,
         on_keys: impl Fn(u64) + Sync,
     ) -> Result<RestoredKeys> {
-        let tool = ToolClient::for_restore(env, nodes, tries.give_up);
+        let tool = ToolClient::for_restore(env, nodes, retry.give_up);
         selection.check(&tool, self.backup, mode, || Ok(self.keys(&selection.range)?.next()?.is_some())).await?;
         let mut walk = Walk::new(&tool, self, selection, mode);
         walk.run(Pass::Put, &on_keys).await?;
@@ -224,7 +229,7 @@ impl<'a> Walk<'a> {
             end: Base64(end.clone()),
             leases: leases.into_iter().collect(),
         };
-        for _ in 0..STEP_TRIES_MAX {
+        for _ in 0..STEP_ATTEMPTS_MAX {
             let page: KeyspacePage = self
                 .post("/keyspaces/read", &read)
                 .await

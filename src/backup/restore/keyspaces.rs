@@ -35,7 +35,7 @@ const BATCH_BYTES_MIN: usize = 512;
 /// The maximum length of the start key of a scan.
 const START_BYTES_MAX: usize = 1000;
 /// The number of attempts to close a keyspace while its sequencer keeps writing the head.
-const CLOSE_TRIES: usize = 10;
+const CLOSE_ATTEMPTS: usize = 10;
 
 const DEFAULT: &str = api::keyspaces::Keyspace::DEFAULT;
 
@@ -158,26 +158,26 @@ impl<'a> Keyspaces<'a> {
 
     /// Closes and empties a keyspace, so that it can be refilled.
     pub(super) async fn take(&self, name: &str, in_use: InUse) -> Result<Closed<'a>, Failure> {
-        for _ in 0..CLOSE_TRIES {
+        for _ in 0..CLOSE_ATTEMPTS {
             let keyspace = self.read(name).await?;
             if !keyspace.is_free() && in_use == InUse::Replace {
                 return Ok(self.close_if(name, Txn::new()).await?.expect("the transaction has no condition"));
             }
             if !keyspace.is_free() {
                 let title = keyspace.title();
-                let why = format!(
+                let reason = format!(
                     "the keyspace {title} is in use, and stays; `ctl etcd delete {title}` empties it, and `ctl restore \
                      --keyspace {title} --overwrite` replaces it. Save its keys with `ctl backup` first"
                 );
-                return Err(Failure::Invalid(why));
+                return Err(Failure::Invalid(reason));
             }
             let mut txn = keyspace.unchanged();
             if keyspace.is_unused() && !name.is_empty() {
                 match self.default_owner().await? {
                     None => txn = txn.when(rows::default_keyspace_owner_key(), When::Absent),
                     Some(owner) if owner == name => {
-                        let why = format!("{name} has got the keyspace {DEFAULT} for good, and a user has only one");
-                        return Err(Failure::Invalid(why));
+                        let reason = format!("{name} has got the keyspace {DEFAULT} for good, and a user has only one");
+                        return Err(Failure::Invalid(reason));
                     }
                     Some(_) => {}
                 }
@@ -199,8 +199,8 @@ impl<'a> Keyspaces<'a> {
     pub async fn check_length(&self, name: &str, key: &[u8]) -> Result<(), Failure> {
         let rows = RowKeyBuilder::for_keyspace(name);
         self.get(&rows.lease_attachment_key(0, key)).await.map(drop).map_err(|failure| match failure {
-            Failure::Invalid(why) => Failure::Invalid(format!(
-                "the key {} needs a limits.key-bytes-max of {} ({why})",
+            Failure::Invalid(reason) => Failure::Invalid(format!(
+                "the key {} needs a limits.key-bytes-max of {} ({reason})",
                 abbreviate_key(key),
                 key.len() + rows.key_overhead()
             )),
@@ -245,9 +245,9 @@ impl<'a> Keyspaces<'a> {
         let start = BASE64_STANDARD.encode(start);
         let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
         let path = format!("/scan?{options}&consistent=false&start-base64={start}");
-        let answer =
+        let response =
             self.tool.send_read_with_retries(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get(&path) }).await?;
-        parse_page(&accepted(answer)?).ok_or_else(not_understood)
+        parse_page(&accepted(response)?).ok_or_else(not_understood)
     }
 
     /// Runs `txn`, and returns whether its conditions held.
@@ -284,11 +284,11 @@ impl Closed<'_> {
             match self.commit(steps).await {
                 Ok(()) => position = next,
                 Err(Failure::Invalid(_)) if self.batch_bytes > BATCH_BYTES_MIN => self.batch_bytes /= 2,
-                Err(Failure::Invalid(why)) => {
+                Err(Failure::Invalid(reason)) => {
                     let row = key.strip_prefix(&self.rows.current_value_key(&[])[..]).unwrap_or(key);
                     let limits = "limits.key-bytes-max, limits.value-bytes-max";
                     return Err(Failure::Invalid(format!(
-                        "the row of {} is refused: {why} ({limits})",
+                        "the row of {} is refused: {reason} ({limits})",
                         abbreviate_key(row)
                     )));
                 }
@@ -380,8 +380,8 @@ fn transaction(body: &[u8]) -> Request<'_> {
     Request { method: "POST", headers: &[ETCD_ROWS_HEADER], body, ..Request::get("/txn") }
 }
 
-fn accepted(answer: Answer) -> Result<Bytes, Failure> {
-    if answer.status == 200 { Ok(answer.body) } else { Err(failure_from_response(&answer)) }
+fn accepted(response: Answer) -> Result<Bytes, Failure> {
+    if response.status == 200 { Ok(response.body) } else { Err(failure_from_response(&response)) }
 }
 
 fn not_understood() -> Failure {

@@ -30,7 +30,7 @@ const SHARDS_MAX: u64 = 4096;
 const PARALLEL_LEVELS: u32 = 3;
 
 /// The interval at which Prophet is polled for replica moves. Prophet needs about as long to learn of a split.
-const LOOK_PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest wait for these moves is a fixed time, plus a time for each new shard.
 const SPREAD_TIME: Duration = Duration::from_secs(2);
 const SPREAD_TIME_PER_SHARD: Duration = Duration::from_millis(50);
@@ -52,7 +52,7 @@ impl Layout {
 
     /// Fetches the boundaries again, because shards split while they are loaded.
     pub async fn refresh(&mut self, tool: &ToolClient) -> Option<()> {
-        let shards: Shards = ask(tool, "/shards").await?;
+        let shards: Shards = get(tool, "/shards").await?;
         let starts = shards.shards.into_iter().flatten().map(|shard| shard.range.start_key());
         // Include the splits of this load, since Prophet learns of a split with a short delay.
         self.boundaries = starts.chain(self.made.iter().cloned()).collect();
@@ -76,7 +76,7 @@ impl Layout {
             return;
         }
         probe!(Backups, "a load splits shards beforehand");
-        let stores = ask::<Stores>(tool, "/stores").await.map_or(0, |known| known.stores.len());
+        let stores = get::<Stores>(tool, "/stores").await.map_or(0, |known| known.stores.len());
         // If every store has a replica, only leaders move, and leader transfers are just as cheap during the load.
         if stores > settings.max_replicas {
             await_moves(tool, SPREAD_TIME + SPREAD_TIME_PER_SHARD * self.made.len() as u32).await;
@@ -114,7 +114,7 @@ fn split<'a>(tool: &'a ToolClient, keys: &'a [&'a [u8]], levels: u32) -> BoxFutu
         let boundary = Border { key: None, key_base64: Some(BASE64_STANDARD.encode(key)) };
         let body = serde_json::to_vec(&boundary).expect("the types of the API are JSON");
         let request = Request { method: "POST", body: &body, ..Request::get("/presplit") };
-        if !tool.try_once(request).await.is_ok_and(|answer| answer.status == 200) {
+        if !tool.try_once(request).await.is_ok_and(|response| response.status == 200) {
             return Vec::new();
         }
         let (left, right) = match levels.checked_sub(1) {
@@ -129,24 +129,24 @@ fn split<'a>(tool: &'a ToolClient, keys: &'a [&'a [u8]], levels: u32) -> BoxFutu
 /// Waits until two consecutive polls find no running operator, or until `timeout` has passed.
 async fn await_moves(tool: &ToolClient, timeout: Duration) {
     let deadline = tool.env().now() + timeout;
-    let mut calm_looks = 0;
-    while calm_looks < 2 && tool.env().now() < deadline {
-        tool.env().sleep(LOOK_PAUSE).await;
-        let Some(operators) = ask::<Operators>(tool, "/operators").await else { return };
-        calm_looks = if operators.running.is_empty() { calm_looks + 1 } else { 0 };
+    let mut idle_polls = 0;
+    while idle_polls < 2 && tool.env().now() < deadline {
+        tool.env().sleep(POLL_INTERVAL).await;
+        let Some(operators) = get::<Operators>(tool, "/operators").await else { return };
+        idle_polls = if operators.running.is_empty() { idle_polls + 1 } else { 0 };
     }
 }
 
 async fn settings(tool: &ToolClient) -> Option<ClusterSettings> {
     let mut settings = Config::default().cluster;
-    for setting in ask::<Settings>(tool, "/config").await?.settings {
+    for setting in get::<Settings>(tool, "/config").await?.settings {
         // A later release may have settings that this one does not know.
         let _ = settings.set(&setting.key, &setting.value);
     }
     Some(settings)
 }
 
-async fn ask<T: DeserializeOwned>(tool: &ToolClient, path: &str) -> Option<T> {
+async fn get<T: DeserializeOwned>(tool: &ToolClient, path: &str) -> Option<T> {
     parse_json_response(&tool.try_once(Request::get(path)).await.ok()?).ok()
 }
 

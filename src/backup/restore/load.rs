@@ -27,7 +27,7 @@ use crate::{Entry, PATH_BYTES_MAX, Pairs};
 
 /// The concurrency and the retry timeout of a load.
 #[derive(Clone, Copy)]
-pub struct Tries {
+pub struct RetryOptions {
     /// The maximum number of concurrent requests.
     pub in_flight: usize,
     /// How long the write of a key is retried.
@@ -36,7 +36,7 @@ pub struct Tries {
 
 /// The outcomes of the writes of a load.
 #[derive(Debug, Default)]
-pub struct Sums {
+pub struct LoadStats {
     /// The number of keys written.
     pub done: u64,
     /// The number of keys that already existed, if the load writes only missing keys.
@@ -66,18 +66,18 @@ pub async fn load(
     env: &Platform,
     nodes: &[String],
     pairs: Pairs,
-    tries: Tries,
-    sums: Sums,
+    retry: RetryOptions,
+    stats: LoadStats,
     on_key: impl Fn() + Clone + Send + 'static,
-) -> Sums {
-    let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
+) -> LoadStats {
+    let tool = Arc::new(ToolClient::new(env, nodes, retry.give_up));
     let mut layout = Layout::read(&tool).await;
     if let Some(layout) = &mut layout {
         let pieces: Vec<_> =
             pairs.iter().map(|(key, entry)| (&key[..], (key.len() + entry.value.len()) as u64)).collect();
         layout.prepare(&tool, &pieces).await;
     }
-    write_pairs(&tool, pairs, Present::Replace, layout.as_mut(), tries.in_flight, sums, on_key).await
+    write_pairs(&tool, pairs, Present::Replace, layout.as_mut(), retry.in_flight, stats, on_key).await
 }
 
 /// The policy for a key that already exists in the cluster.
@@ -95,20 +95,20 @@ pub(super) async fn write_pairs(
     present: Present,
     layout: Option<&mut Layout>,
     in_flight: usize,
-    mut sums: Sums,
+    mut stats: LoadStats,
     on_key: impl Fn() + Clone + Send + 'static,
-) -> Sums {
+) -> LoadStats {
     let clock = match TargetClock::for_pairs(tool, &pairs).await {
         Ok(clock) => clock,
-        Err(why) => {
-            sums.has_given_up = true;
-            sums.refused.push(format!("{why}; --keep-ttls does without it"));
-            return sums;
+        Err(error) => {
+            stats.has_given_up = true;
+            stats.refused.push(format!("{error}; --keep-ttls does without it"));
+            return stats;
         }
     };
-    sums.has_kept_ttls |= matches!(clock, TargetClock::Unsupported);
+    stats.has_kept_ttls |= matches!(clock, TargetClock::Unsupported);
     let on_key = Mutex::new(on_key);
-    let progress = Arc::new(Progress { clock, sums: Mutex::new(sums), singles: Mutex::default(), on_key });
+    let progress = Arc::new(Progress { clock, stats: Mutex::new(stats), singles: Mutex::default(), on_key });
     // Groups cannot keep existing keys, because a step of a transaction has no condition of its own.
     let singles = match layout.filter(|_| matches!(present, Present::Replace)) {
         Some(layout) => {
@@ -133,17 +133,17 @@ pub(super) async fn write_pairs(
         }
     };
     for_each(tool.env(), singles, in_flight, write_one).await;
-    let mut sums = std::mem::take(&mut *lock(&progress.sums));
+    let mut stats = std::mem::take(&mut *lock(&progress.stats));
     let retried = tool.take_retry_counts();
-    sums.tried_again += retried.after_refusal;
-    sums.repeated += retried.after_unknown_outcome;
-    sums
+    stats.tried_again += retried.after_refusal;
+    stats.repeated += retried.after_unknown_outcome;
+    stats
 }
 
 /// The state that the workers of a load share.
 struct Progress<F> {
     clock: TargetClock,
-    sums: Mutex<Sums>,
+    stats: Mutex<LoadStats>,
     /// The pairs of rejected groups, which are then written one by one.
     singles: Mutex<Vec<(Vec<u8>, Entry)>>,
     on_key: Mutex<F>,
@@ -157,17 +157,17 @@ impl<F: Fn()> Progress<F> {
         let is_alive = self.clock.shorten(entry, env.now());
         if !is_alive {
             probe!(Backups, "a restore skips a key whose TTL has ended");
-            let mut sums = lock(&self.sums);
-            sums.ended += 1;
-            sums.ended_until = sums.ended_until.max(expiry);
-            drop(sums);
+            let mut stats = lock(&self.stats);
+            stats.ended += 1;
+            stats.ended_until = stats.ended_until.max(expiry);
+            drop(stats);
             lock(&self.on_key)();
         }
         is_alive
     }
 
     fn count(&self, key: &[u8], outcome: Result<Answer, Failure>) {
-        lock(&self.sums).count(key, outcome);
+        lock(&self.stats).count(key, outcome);
         lock(&self.on_key)();
     }
 }
@@ -233,13 +233,13 @@ async fn write(tool: &ToolClient, key: &[u8], entry: &Entry, present: Present) -
     tool.write(put).await
 }
 
-impl Sums {
+impl LoadStats {
     fn count(&mut self, key: &[u8], outcome: Result<Answer, Failure>) {
-        let refusal = |why| format!("{:?}: {why}", String::from_utf8_lossy(key));
+        let refusal = |reason| format!("{:?}: {reason}", String::from_utf8_lossy(key));
         match outcome {
             Ok(Answer { status: 200, .. }) => self.done += 1,
             Ok(Answer { status: 412, .. }) => self.kept += 1,
-            Ok(answer) => self.refused.push(refusal(format_error_response(answer.status, &answer.body))),
+            Ok(response) => self.refused.push(refusal(format_error_response(response.status, &response.body))),
             Err(failure) => {
                 self.has_given_up = true;
                 self.unknown += u64::from(matches!(failure, Failure::Unknown(_)));

@@ -63,18 +63,21 @@ impl Administrator {
         let body = serde_json::to_vec(&body).expect("a command is JSON");
         // Find a responsive node with a read first, because a command sent to a paused node could not be retried.
         self.tool.send_read_with_retries(Request::get("/health")).await?;
-        let why = match self.tool.command(path, &body).await {
-            Ok(answer) => {
-                return Ok(parse_json_response::<Outcome>(&answer).map(drop).map_err(Error::refused));
+        let reason = match self.tool.command(path, &body).await {
+            Ok(response) => {
+                return Ok(parse_json_response::<Outcome>(&response).map(drop).map_err(Error::refused));
             }
-            Err(Failure::Unknown(why)) => why,
+            Err(Failure::Unknown(reason)) => reason,
             Err(failure) => return Err(failure),
         };
         let env = self.tool.env();
         let began = env.now();
-        while !self.tool.send_read_with_retries(Request::get(path)).await.is_ok_and(|answer| shows_effect(&answer)) {
+        while !self.tool.send_read_with_retries(Request::get(path)).await.is_ok_and(|response| shows_effect(&response))
+        {
             if env.now().since(began) >= self.timeout {
-                return Err(Failure::Unknown(format!("the outcome is unknown, and it may still take effect: {why}")));
+                return Err(Failure::Unknown(format!(
+                    "the outcome is unknown, and it may still take effect: {reason}"
+                )));
             }
             env.sleep(POLL).await;
         }
@@ -87,11 +90,11 @@ impl Administrator {
         let body = serde_json::to_vec(&BackupCommand::Restore { generation }).expect("a command is JSON");
         // The command is idempotent, even if it arrives late, so it is retried like a read.
         let request = Request { method: "POST", body: &body, ..Request::get("/backups") };
-        let answer = self.tool.send_read_with_retries(request).await.map_err(|failure| failed(failure.into()))?;
-        let Err(why) = parse_json_response::<Outcome>(&answer) else { return Ok(()) };
+        let response = self.tool.send_read_with_retries(request).await.map_err(|failure| failed(failure.into()))?;
+        let Err(error) = parse_json_response::<Outcome>(&response) else { return Ok(()) };
         let version = self.tool.cluster_version().await.map_err(|failure| failed(failure.into()))?;
         if version >= ClusterVersion::RELEASE_0_2_0 {
-            return Err(failed(why.into()));
+            return Err(failed(error.into()));
         }
         self.notes.push(
             "versions and fencing tokens of the backup's cluster may repeat, since some nodes run an older build or \
@@ -109,7 +112,7 @@ impl Administrator {
         // A user from before cluster version 18 keeps its whole keyspace, which is not the default of `put`.
         let prefixes_apply = is_shared_keyspace(&name, keyspace.as_deref()).then_some(is_limited);
         let put = Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
-        self.command("/users", put, |answer| lists_user(answer, &user.name) == Some(true)).await
+        self.command("/users", put, |response| lists_user(response, &user.name) == Some(true)).await
     }
 
     /// Adds [`RESTORER`] with `token` as the first user of the cluster at `nodes`, which accepts any token until then.
@@ -129,8 +132,8 @@ impl Administrator {
         };
         self.add_user(&user).await.map_err(|failure| match failure {
             // Report the token, because a command that takes effect late would otherwise lock everybody out.
-            Failure::Unknown(why) => Error::unavailable(format_args!(
-                "adding the user {RESTORER}: {why}. If the cluster then demands a token, it is {token}"
+            Failure::Unknown(reason) => Error::unavailable(format_args!(
+                "adding the user {RESTORER}: {reason}. If the cluster then demands a token, it is {token}"
             )),
             refusal => refusal.into(),
         })?
@@ -140,7 +143,7 @@ impl Administrator {
     /// the user is already gone.
     pub async fn remove_restorer(&self) -> Result<()> {
         // Removing the user invalidates the token of this restore, so a 401 also shows success.
-        let is_gone = |answer: &Answer| answer.status == 401 || lists_user(answer, RESTORER) == Some(false);
+        let is_gone = |response: &Answer| response.status == 401 || lists_user(response, RESTORER) == Some(false);
         let removed = self.command("/users", Change::Remove { name: RESTORER.into() }, is_gone).await;
         removed.map(drop).map_err(|failure| Error::from(failure).context(format_args!("removing the user {RESTORER}")))
     }
@@ -174,7 +177,7 @@ impl Administrator {
             let outcome = outcome
                 .map_err(|failure| Error::from(failure).context(format_args!("adding the user {}", user.name)))?;
             added += usize::from(outcome.is_ok());
-            self.refused.extend(outcome.err().map(|why| format!("the user {} is not restored: {why}", user.name)));
+            self.refused.extend(outcome.err().map(|error| format!("the user {} is not restored: {error}", user.name)));
         }
         if added > 0 {
             self.notes.push(format!("users restored: {added}. Clients need the tokens that they had before"));
@@ -195,12 +198,14 @@ impl Administrator {
             for (key, value) in std::mem::take(&mut left) {
                 let old = present.get(key).map_or("", String::as_str);
                 let change = settings::Change { key: key.clone(), value: value.clone() };
-                let outcome = self.command("/config", change, |answer| lists_setting(answer, key, value)).await;
+                let outcome = self.command("/config", change, |response| lists_setting(response, key, value)).await;
                 match outcome
                     .map_err(|failure| Error::from(failure).context(format_args!("changing the setting {key}")))?
                 {
                     Ok(()) => self.notes.push(format!("the setting {key} is {value} now, and was {old}")),
-                    Err(why) if is_last_round => self.refused.push(format!("the setting {key} is not restored: {why}")),
+                    Err(error) if is_last_round => {
+                        self.refused.push(format!("the setting {key} is not restored: {error}"))
+                    }
                     Err(_) => left.push((key, value)),
                 }
             }
@@ -210,12 +215,12 @@ impl Administrator {
 }
 
 /// Returns whether a response to `GET /users` lists the user, or `None` for an error response.
-fn lists_user(answer: &Answer, name: &str) -> Option<bool> {
-    Some(parse_json_response::<Users>(answer).ok()?.users.iter().any(|user| user.name == name))
+fn lists_user(response: &Answer, name: &str) -> Option<bool> {
+    Some(parse_json_response::<Users>(response).ok()?.users.iter().any(|user| user.name == name))
 }
 
 /// Returns whether a response to `GET /config` has `value` for the setting `key`.
-fn lists_setting(answer: &Answer, key: &str, value: &str) -> bool {
+fn lists_setting(response: &Answer, key: &str, value: &str) -> bool {
     let is_wanted = |setting: &Setting| setting.key == key && setting.value == value;
-    parse_json_response::<Settings>(answer).is_ok_and(|shown| shown.settings.iter().any(is_wanted))
+    parse_json_response::<Settings>(response).is_ok_and(|shown| shown.settings.iter().any(is_wanted))
 }

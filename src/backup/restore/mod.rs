@@ -44,7 +44,7 @@ use matrixkv_etcd::rows::{Head, RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_STAR
 use self::{
     keyspaces::{InUse, Keyspace, Keyspaces},
     layout::Layout,
-    load::{Present, Sums, Tries, write_pairs},
+    load::{LoadStats, Present, RetryOptions, write_pairs},
     metadata::{Administrator, RESTORER},
     whole_keyspaces::Restoring,
 };
@@ -62,7 +62,7 @@ pub struct RestoreOptions {
     /// Whether to accept a cluster that already has keys.
     pub overwrite: bool,
     /// The concurrency and the retry timeout of the writes.
-    pub tries: Tries,
+    pub retry: RetryOptions,
     /// A secret that the restore uses as its own token if it adds the cluster's first users.
     pub token: String,
 }
@@ -70,7 +70,7 @@ pub struct RestoreOptions {
 /// The result of a restore.
 pub struct Restored {
     /// The outcomes of the writes.
-    pub sums: Sums,
+    pub stats: LoadStats,
     /// Messages for the administrator about users, settings and keyspaces.
     pub notes: Vec<String>,
     /// Messages about users, settings and keyspaces that the cluster has rejected.
@@ -100,7 +100,7 @@ impl Target {
 }
 
 /// Returns whether a [`restore`] of `backup` would invalidate the token in the addresses of `nodes`.
-pub async fn locks_out(env: &Platform, nodes: &[String], backup: &Backup, tries: Tries) -> bool {
+pub async fn locks_out(env: &Platform, nodes: &[String], backup: &Backup, retry: RetryOptions) -> bool {
     let token = nodes.iter().find_map(|node| node.rsplit_once('@')).map(|(token, _)| token);
     let Some((token, metadata)) = token.filter(|token| !token.is_empty()).zip(backup.metadata.as_ref()) else {
         return false;
@@ -110,7 +110,7 @@ pub async fn locks_out(env: &Platform, nodes: &[String], backup: &Backup, tries:
         return false;
     }
     // Ignore an unreachable cluster here, because the restore itself reports it.
-    let tool = ToolClient::new(env, nodes, tries.give_up);
+    let tool = ToolClient::new(env, nodes, retry.give_up);
     tool.check_reachable().await.is_ok() && Target::of(&tool, backup).await.is_ok_and(|target| target.must_protect)
 }
 
@@ -119,12 +119,12 @@ pub async fn restore(
     env: &Platform,
     nodes: &[String],
     backup: &Backup,
-    RestoreOptions { overwrite, tries, token }: RestoreOptions,
+    RestoreOptions { overwrite, retry, token }: RestoreOptions,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Result<Restored> {
-    let tool = Arc::new(ToolClient::for_restore(env, nodes, tries.give_up));
+    let tool = Arc::new(ToolClient::for_restore(env, nodes, retry.give_up));
     tool.check_reachable().await?;
-    let mut admin = Administrator { tool, timeout: tries.give_up, notes: Vec::new(), refused: Vec::new() };
+    let mut admin = Administrator { tool, timeout: retry.give_up, notes: Vec::new(), refused: Vec::new() };
     let Settings { closed: is_closed, .. } = admin.get("/config").await?;
     let existing = ExistingKeys::of(&admin.tool).await?;
     if let ExistingKeys::OnlyInKeyspaces(used) = &existing
@@ -135,16 +135,16 @@ pub async fn restore(
     }
     let has_keys = !matches!(existing, ExistingKeys::None);
     if has_keys && !overwrite {
-        let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
+        let message = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
                    replace those of the same keys. --prefix brings back only some keys, and --keyspace one of etcd's API";
-        return Err(Error::refused(why));
+        return Err(Error::refused(message));
     }
     let Target { is_new, present, must_protect } = Target::of(&admin.tool, backup).await?;
     let metadata = backup.metadata.as_ref().filter(|_| is_new);
     if must_protect && backup.lacks_users {
-        let why = "the backup is of a cluster with users, which an older build did not export. Its keys would be open \
+        let message = "the backup is of a cluster with users, which an older build did not export. Its keys would be open \
                    to every client: add an administrator first (`ctl user add NAME --role admin`)";
-        return Err(Error::refused(why));
+        return Err(Error::refused(message));
     }
     if must_protect && metadata.is_some_and(|metadata| metadata.users.iter().all(|user| user.name == RESTORER)) {
         return Err(Error::refused(format_args!(
@@ -176,49 +176,49 @@ pub async fn restore(
         if let Some(metadata) = metadata.filter(|_| gets_users) {
             admin.add_users(&metadata.users, &present).await?;
         }
-        if let Some(why) = admin.refused.first().filter(|_| must_protect) {
-            return Err(Error::refused(why));
+        if let Some(reason) = admin.refused.first().filter(|_| must_protect) {
+            return Err(Error::refused(reason));
         }
         if let Some(metadata) = metadata.filter(|_| gets_settings) {
             admin.set_settings(&metadata.settings).await?;
         }
-        let sums = write_keys(&admin.tool, backup, tries.in_flight, on_key).await?;
-        if !sums.has_given_up {
+        let stats = write_keys(&admin.tool, backup, retry.in_flight, on_key).await?;
+        if !stats.has_given_up {
             for outcome in keyspaces.fill(backup).await {
                 match outcome {
                     Ok(note) => admin.notes.push(note),
-                    Err(why) => admin.refused.push(why.to_string()),
+                    Err(error) => admin.refused.push(error.to_string()),
                 }
             }
         }
-        Ok(sums)
+        Ok(stats)
     };
-    let mut sums = written.await;
+    let mut stats = written.await;
     // Open the cluster before the restore's own user is removed, since the command may need that user's token.
     if is_closed {
-        match &sums {
-            Ok(sums) if !sums.has_given_up && sums.refused.is_empty() && admin.refused.is_empty() => {
+        match &stats {
+            Ok(stats) if !stats.has_given_up && stats.refused.is_empty() && admin.refused.is_empty() => {
                 match open_to_clients(&tool).await {
                     Ok(()) => admin.notes.push("the cluster is open to clients now".into()),
-                    Err(why) => {
-                        admin.refused.push(format!("all is restored, but the cluster may need `ctl open`: {why}"));
+                    Err(error) => {
+                        admin.refused.push(format!("all is restored, but the cluster may need `ctl open`: {error}"));
                     }
                 }
             }
             Ok(_) => admin.refused.push(STAYS_CLOSED.into()),
-            Err(error) => sums = Err(error.with_message(format_args!("{error}; {STAYS_CLOSED}"))),
+            Err(error) => stats = Err(error.with_message(format_args!("{error}; {STAYS_CLOSED}"))),
         }
     }
     if must_protect {
         let removed = admin.remove_restorer().await;
-        admin.refused.extend(removed.err().map(|why| format!("the restore's own user is not removed: {why}")));
-        sums = sums.map_err(|error| {
+        admin.refused.extend(removed.err().map(|error| format!("the restore's own user is not removed: {error}")));
+        stats = stats.map_err(|error| {
             error.with_message(format_args!(
                 "{error}. Another try may need the token of one of the backup's administrators"
             ))
         });
     }
-    Ok(Restored { sums: sums?, notes: admin.notes, refused: admin.refused })
+    Ok(Restored { stats: stats?, notes: admin.notes, refused: admin.refused })
 }
 
 /// The keys that a cluster has before the restore.
@@ -233,9 +233,9 @@ enum ExistingKeys {
 impl ExistingKeys {
     async fn of(tool: &ToolClient) -> Result<ExistingKeys, Failure> {
         let request = Request { headers: &[ETCD_ROWS_HEADER], ..Request::get("/scan?limit=1&consistent=false") };
-        let answer = tool.send_read_with_retries(request).await?;
-        let scanned = parse_json_response::<Scanned>(&answer).map_err(|error| Failure::Invalid(error.to_string()))?;
-        let first = parse_page(&answer.body).and_then(|page| page.rows.into_iter().next());
+        let response = tool.send_read_with_retries(request).await?;
+        let scanned = parse_json_response::<Scanned>(&response).map_err(|error| Failure::Invalid(error.to_string()))?;
+        let first = parse_page(&response.body).and_then(|page| page.rows.into_iter().next());
         if first.is_some_and(|(key, value)| key == RESERVED_RANGE_START && value == RESERVED_RANGE_MARKER_VALUE) {
             let mut used = Keyspaces::of(tool).list().await?;
             used.retain(|keyspace| !keyspace.is_free());
@@ -283,9 +283,9 @@ async fn close_restored_keyspaces(tool: &ToolClient, backup: &Backup) -> Result<
 async fn open_to_clients(tool: &ToolClient) -> Result<()> {
     let body = serde_json::to_vec(&BackupCommand::Open {}).expect("a command is JSON");
     // The command is idempotent, even if it arrives late, so it is retried like a read.
-    let answer =
+    let response =
         tool.send_read_with_retries(Request { method: "POST", body: &body, ..Request::get("/backups") }).await?;
-    parse_json_response::<Outcome>(&answer)?;
+    parse_json_response::<Outcome>(&response)?;
     Ok(())
 }
 
@@ -296,7 +296,7 @@ async fn write_keys(
     backup: &Backup,
     in_flight: usize,
     on_key: impl Fn() + Clone + Send + 'static,
-) -> Result<Sums> {
+) -> Result<LoadStats> {
     // An increment's files hold only changes, so use those of the full backup to estimate the distribution of the data.
     let full = backup.earlier.first().unwrap_or(backup);
     let starts: Vec<_> = full
@@ -322,20 +322,21 @@ async fn write_keys(
         }
         Ok::<_, Error>(pairs)
     };
-    let mut sums = Sums::default();
+    let mut stats = LoadStats::default();
     let mut pairs = read_batch()?;
-    while !sums.has_given_up && !pairs.is_empty() {
+    while !stats.has_given_up && !pairs.is_empty() {
         // Write this batch in another task, while this task reads the next batch.
         let (done, written) = tokio::sync::oneshot::channel();
         let own_tool = tool.clone();
         let on_key = on_key.clone();
         tool.env().spawn("load", async move {
-            let sums = write_pairs(&own_tool, pairs, Present::Replace, layout.as_mut(), in_flight, sums, on_key).await;
-            let _ = done.send((sums, layout));
+            let stats =
+                write_pairs(&own_tool, pairs, Present::Replace, layout.as_mut(), in_flight, stats, on_key).await;
+            let _ = done.send((stats, layout));
         });
         let next = read_batch();
-        (sums, layout) = written.await.map_err(|_| Error::refused("the restore is interrupted"))?;
+        (stats, layout) = written.await.map_err(|_| Error::refused("the restore is interrupted"))?;
         pairs = next?;
     }
-    Ok(sums)
+    Ok(stats)
 }

@@ -14,7 +14,7 @@ use matrixkv_etcd::{
 
 use super::{
     keyspaces::InUse,
-    load::Tries,
+    load::RetryOptions,
     whole_keyspaces::{Contents, Outcome, Restoring},
 };
 use crate::Pairs;
@@ -67,13 +67,13 @@ impl Rescued {
         self,
         env: &Platform,
         nodes: &[String],
-        tries: Tries,
+        retry: RetryOptions,
         first: impl Future<Output = T>,
     ) -> (T, Vec<Outcome>) {
         if self.is_empty() {
             return (first.await, Vec::new());
         }
-        let tool = ToolClient::new(env, nodes, tries.give_up);
+        let tool = ToolClient::new(env, nodes, retry.give_up);
         let mut contents = Contents::default();
         let mut rows = BTreeMap::new();
         contents.default_owner = self.default_owner;

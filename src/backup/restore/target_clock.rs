@@ -34,13 +34,13 @@ impl TargetClock {
         }
         let failed =
             |error: Error| error.context("the cluster does not tell its time, which is needed to shorten the TTLs");
-        let answer =
+        let response =
             tool.send_read_with_retries(Request::get("/time")).await.map_err(|failure| failed(failure.into()))?;
         // An older node requires the role `viewer` for an unknown route, so it may respond with 403.
-        if matches!(answer.status, 403 | 404) {
+        if matches!(response.status, 403 | 404) {
             return Ok(TargetClock::Unsupported);
         }
-        let ClusterTime { unix_ms, .. } = parse_json_response(&answer).map_err(|error| failed(error.into()))?;
+        let ClusterTime { unix_ms, .. } = parse_json_response(&response).map_err(|error| failed(error.into()))?;
         Ok(TargetClock::Known { unix_millis: unix_ms, since: tool.env().now() })
     }
 

@@ -15,7 +15,7 @@ use matrixkv_env::Platform;
 
 use super::{
     layout::Layout,
-    load::{Present, Sums, Tries, write_pairs},
+    load::{LoadStats, Present, RetryOptions, write_pairs},
     rewind::ExtraKeys,
     target_clock::TargetClock,
 };
@@ -118,7 +118,7 @@ impl Selection {
         if self.range == KeyRange::all() || self.new_prefix.is_some() {
             return Err(Error::refused("a rewind needs a prefix or a range, and cannot rename its keys"));
         }
-        if !backup.is_of_one_moment() {
+        if !backup.is_consistent() {
             return Err(Error::refused("the backup is per shard, so it shows no single moment to rewind to"));
         }
         // Such a rewind would only delete, which suggests that the wrong backup or cluster was named.
@@ -142,24 +142,25 @@ impl Selection {
         nodes: &[String],
         backup: &Backup,
         mode: Mode,
-        tries: Tries,
+        retry: RetryOptions,
         on_key: impl Fn() + Clone + Send + 'static,
-    ) -> Result<Sums> {
-        let tool = Arc::new(ToolClient::for_restore(env, nodes, tries.give_up));
+    ) -> Result<LoadStats> {
+        let tool = Arc::new(ToolClient::for_restore(env, nodes, retry.give_up));
         self.check(&tool, backup, mode, || self.has_plain_key(backup)).await?;
         let present = if mode == Mode::AddMissing { Present::Keep } else { Present::Replace };
-        let mut sums = Sums::default();
+        let mut stats = LoadStats::default();
         let mut rows = Rows::new(backup, &self.range.start);
         let mut layout = Layout::read(&tool).await;
-        while !sums.has_given_up
+        while !stats.has_given_up
             && let Some(pairs) = self.batch(backup, &mut rows)?
         {
-            sums = write_pairs(&tool, pairs, present, layout.as_mut(), tries.in_flight, sums, on_key.clone()).await;
+            stats = write_pairs(&tool, pairs, present, layout.as_mut(), retry.in_flight, stats, on_key.clone()).await;
         }
-        if mode == Mode::Rewind && sums.refused.is_empty() {
-            sums.deleted = ExtraKeys::new(&tool, backup, &self.range, sums.ended_until).delete(tries.in_flight).await?;
+        if mode == Mode::Rewind && stats.refused.is_empty() {
+            stats.deleted =
+                ExtraKeys::new(&tool, backup, &self.range, stats.ended_until).delete(retry.in_flight).await?;
         }
-        Ok(sums)
+        Ok(stats)
     }
 
     /// Compares each selected key with the cluster, and changes nothing.
@@ -169,10 +170,10 @@ impl Selection {
         nodes: &[String],
         backup: &Backup,
         mode: Mode,
-        tries: Tries,
+        retry: RetryOptions,
         on_key: impl Fn(),
     ) -> Result<Preview> {
-        let tool = ToolClient::for_restore(env, nodes, tries.give_up);
+        let tool = ToolClient::for_restore(env, nodes, retry.give_up);
         if self.range == KeyRange::all() && mode != Mode::Rewind {
             // A whole restore brings its own users, so the cluster needs none.
             tool.check_reachable().await?;
@@ -190,25 +191,25 @@ impl Selection {
                 preview.lock().expect("no holder panics").ended += 1;
                 on_key();
             }
-            let workers = tries.in_flight.min(pairs.len());
+            let workers = retry.in_flight.min(pairs.len());
             let work = Mutex::new(pairs.into_iter());
             let take = || work.lock().expect("no holder panics").next();
             let worker = async |_| {
                 while let Some((key, entry)) = take() {
                     let failed = |error: Error| error.context(format_args!("{} cannot be read", abbreviate_key(&key)));
-                    let answer = tool
+                    let response = tool
                         .send_read_with_retries(Request {
                             key: Some(&key),
                             ..Request::get(&matrixkv_client::key_path(&key))
                         })
                         .await;
-                    let answer = answer.map_err(|failure| failed(failure.into()))?;
+                    let response = response.map_err(|failure| failed(failure.into()))?;
                     let mut preview = preview.lock().expect("no holder panics");
-                    match answer.status {
-                        200 if answer.body == entry.value => preview.equal += 1,
+                    match response.status {
+                        200 if response.body == entry.value => preview.equal += 1,
                         200 => preview.different += 1,
                         404 => preview.missing += 1,
-                        status => return Err(failed(Error::refused(format_error_response(status, &answer.body)))),
+                        status => return Err(failed(Error::refused(format_error_response(status, &response.body)))),
                     }
                     on_key();
                 }
@@ -238,9 +239,9 @@ pub(super) async fn require_protection(tool: &ToolClient, backup: &Backup) -> Re
         return Ok(());
     }
     if backup.cluster != Some(tool.get::<Prophet>("/prophet").await?.cluster_id) {
-        let why = "the backup is of a cluster with users, and its keys would be open to every client of this one: add \
+        let message = "the backup is of a cluster with users, and its keys would be open to every client of this one: add \
                    an administrator first (`ctl user add NAME --role admin`)";
-        return Err(Error::refused(why));
+        return Err(Error::refused(message));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use matrixkv_etcd::rows::{self, Head, RESERVED_RANGE_START};
 
 use super::{
     keyspaces::{Closed, InUse, Keyspace, Keyspaces},
-    load::Tries,
+    load::RetryOptions,
     undo::require_protection,
 };
 use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
@@ -67,13 +67,13 @@ pub async fn restore_keyspaces(
     backup: &Backup,
     titles: &[String],
     overwrite: bool,
-    tries: Tries,
+    retry: RetryOptions,
 ) -> Result<Vec<Outcome>> {
     let mut contents = Contents::read(backup)?;
     let names = titles.iter().map(|title| Ok(contents.find(title)?.0.clone())).collect::<Result<Vec<_>>>()?;
     contents.heads.retain(|(name, _)| names.contains(name));
     contents.default_owner.take_if(|_| contents.heads.iter().all(|(name, _)| !name.is_empty()));
-    let tool = ToolClient::for_restore(env, nodes, tries.give_up);
+    let tool = ToolClient::for_restore(env, nodes, retry.give_up);
     require_protection(&tool, backup).await?;
     let in_use = if overwrite { InUse::Replace } else { InUse::Refuse };
     Ok(Restoring::close(&tool, contents, in_use).await.fill(backup).await)
@@ -127,7 +127,7 @@ impl<'a> Restoring<'a> {
             };
             match closed {
                 Ok((head, closed)) => restoring.closed.push((name, head, closed)),
-                Err(why) => restoring.outcomes.push(outcome(&name, Err(why))),
+                Err(error) => restoring.outcomes.push(outcome(&name, Err(error))),
             }
         }
         if let Some(owner) = default_owner {

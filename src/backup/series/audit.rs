@@ -35,10 +35,10 @@ pub(super) struct Audit {
 impl Audit {
     /// Starts to look for the points of `chain`, and for the full backup of its first point.
     pub fn start(context: &Context, chain: &[Point], full_size: StoredSize, pause: Duration) -> Audit {
-        let full_dir = chain[0].folder.clone();
+        let full_dir = chain[0].dir.clone();
         let mut expected: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
         for point in chain {
-            expected.entry(point.folder.join(POINTS)).or_default().insert(point.name());
+            expected.entry(point.dir.join(POINTS)).or_default().insert(point.name());
         }
         let cancel = SignalSender::new();
         let lister = Lister { context: context.clone(), pause, cancelled: cancel.signal() };

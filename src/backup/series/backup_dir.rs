@@ -278,7 +278,7 @@ impl BackupDir {
     /// Returns the full backup as the start of a chain of points, if points can build on it.
     pub fn as_root(&self) -> Option<Root> {
         let verified = self.verified.as_ref().filter(|_| self.is_intact())?;
-        Some(Root { cut: verified.cut.as_ref()?.parse().ok()?, cluster: verified.cluster })
+        Some(Root { snapshot_id: verified.cut.as_ref()?.parse().ok()?, cluster: verified.cluster })
     }
 
     /// Returns whether the backup counts among the N that a run for `cluster` keeps.

@@ -14,7 +14,7 @@ use super::{
     run::{Run, SeriesView},
     single::copy_with_header,
 };
-use crate::{Error, ErrorKind, Moments, Result, points::Snapshot};
+use crate::{Consistency, Error, ErrorKind, Result, points::Snapshot};
 
 /// A full backup in progress. Dropping it interrupts the backup.
 pub(super) struct FullBackup {
@@ -27,7 +27,7 @@ pub(super) struct FullBackup {
 impl FullBackup {
     /// Starts to copy `snapshot` into the directory of `run`, which has the point of that snapshot.
     pub fn start(mut run: Run, snapshot: Snapshot, options: FollowOptions) -> FullBackup {
-        let snapshot_id = snapshot.cut();
+        let snapshot_id = snapshot.id();
         let interrupt = SignalSender::new();
         let interrupted = interrupt.signal();
         let verified = Arc::new(OnceLock::new());
@@ -76,7 +76,8 @@ async fn back_up(
     if before.as_ref().is_ok_and(|before| run.clean_up_failed_runs(before, cluster)) {
         prune_or_warn(run, &before, cluster, options);
     }
-    let copied = copy_with_header(&run.context, &run.dir(), None, options.pace, Moments::Of(snapshot.cut())).await;
+    let copied =
+        copy_with_header(&run.context, &run.dir(), None, options.pace, Consistency::GivenSnapshot(snapshot.id())).await;
     drop(snapshot);
     if let Err(error) = copied {
         // No later attempt has this snapshot, and the points need the room.

@@ -122,7 +122,7 @@ impl Leader {
         let Some(newest) = catalog.newest() else { return Ok(leader) };
         leader.recorder.number_after(newest);
 
-        let dir_of = |point: &Point| dirs.iter().find(|dir| point.folder.ends_with(&dir.name));
+        let dir_of = |point: &Point| dirs.iter().find(|dir| point.dir.ends_with(&dir.name));
         // The earlier key may be lost, which is why there is another one.
         let has_same_keys = |dir: &BackupDir| dir.follows.is_some_and(|followed| followed.recipient == recipients);
         let chain = catalog.latest(|_| true).filter(|chain| chain.last() == newest);
@@ -142,7 +142,7 @@ impl Leader {
         leader.recorder.link_to(newest, chain.cluster, position);
         leader.base = dir_of(&chain.points[0]).map(|dir| StoredSize { files: dir.files, bytes: dir.bytes });
         // Behind a later backup, the directory could be pruned while it gets points.
-        let last = dirs.last().filter(|last| newest.folder.ends_with(&last.name) && last.counts(&dirs, chain.cluster));
+        let last = dirs.last().filter(|last| newest.dir.ends_with(&last.name) && last.counts(&dirs, chain.cluster));
         if let Some(last) = last {
             let run = Run::resume(context, root, last)?;
             leader.dir = Some(CurrentDir { path: run.dir(), cluster: chain.cluster, stage: Stage::Ended(run) });
@@ -238,7 +238,7 @@ impl Leader {
             }
             self.forget_chain();
         }
-        let id = point.cut;
+        let id = point.snapshot_id;
         self.chain.push(point);
         let taken_at = snapshot.taken_at();
         if is_root {
@@ -296,8 +296,8 @@ impl Leader {
         let outcome = backup.poll();
         // The first point of the directory shares its snapshot with the backup. Any later one has a link, unless the
         // chain has broken there.
-        let root = self.chain.iter().position(|point| point.folder == *path);
-        let root = root.filter(|root| self.chain[*root].cut == backup.snapshot_id);
+        let root = self.chain.iter().position(|point| point.dir == *path);
+        let root = root.filter(|root| self.chain[*root].snapshot_id == backup.snapshot_id);
         if let Some((size, root)) = backup.verified_size().zip(root)
             && (root > 0 || self.base.is_none())
         {

@@ -38,7 +38,7 @@ use self::{
     run::{Run, SeriesView},
     single::copy_with_header,
 };
-use crate::{Backup, Context, Error, ErrorKind, Moments, Pace, Result};
+use crate::{Backup, Consistency, Context, Error, ErrorKind, Pace, Result};
 
 /// The options of a run of `ctl backup --keep`.
 #[derive(Clone, Copy)]
@@ -48,7 +48,7 @@ pub struct RunOptions {
     /// The maximum number of increments after each full backup.
     pub increments: usize,
     /// Whether the backup is a consistent snapshot.
-    pub moments: Moments,
+    pub consistency: Consistency,
     /// How fast the cluster is read.
     pub pace: Pace,
 }
@@ -75,7 +75,7 @@ pub async fn add_backup(context: &Context, root: &Path, options: RunOptions) -> 
     let cluster = context.cluster_id().await;
     // Does the pruning that an earlier run has missed. The backups that stay are as many as after any other run.
     let catch_up = |run: &Run, view: &SeriesView| {
-        if let Some(cluster) = cluster.filter(|_| options.moments != Moments::PerShard) {
+        if let Some(cluster) = cluster.filter(|_| options.consistency != Consistency::PerShard) {
             run.prune(view, cluster, retention).unwrap_or_else(|error| context.warn(error));
         }
     };
@@ -104,7 +104,7 @@ pub async fn add_backup(context: &Context, root: &Path, options: RunOptions) -> 
             }
         }
     }
-    let copied = copy_with_header(context, &run.dir(), base.as_ref(), options.pace, options.moments).await;
+    let copied = copy_with_header(context, &run.dir(), base.as_ref(), options.pace, options.consistency).await;
     if let Ok(view) = &before
         && is_full(&copied)
     {

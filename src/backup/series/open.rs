@@ -80,7 +80,7 @@ pub(super) fn ensure_not_series(repository: &Repository, dir: &Path) -> Result<(
 impl Backup {
     /// Tells the user how far a restore of this backup goes back in time.
     pub fn report_age(&self, context: &Context) {
-        let Some(BackupDir { time, .. }) = BackupDir::read_at(&context.repository, &self.folder) else { return };
+        let Some(BackupDir { time, .. }) = BackupDir::read_at(&context.repository, &self.dir) else { return };
         let minutes = context.env.unix_time().saturating_sub(time).as_secs() / 60;
         let age = humantime::format_duration(Duration::from_secs(60 * minutes));
         let age = if minutes == 0 { "less than a minute".into() } else { age.to_string() };
@@ -99,9 +99,9 @@ pub async fn open_point(
 ) -> Result<(Point, Backup)> {
     let chain = PointIndex::read(context, root)?.chain(context, time, target)?;
     // Pruning knows nothing of the links between points, so each directory gets a mark.
-    let dirs = BTreeSet::from_iter(chain.points.iter().map(|point| &point.folder));
+    let dirs = BTreeSet::from_iter(chain.points.iter().map(|point| &point.dir));
     let marks = Vec::from_iter(dirs.into_iter().filter_map(|dir| mark(context, dir)));
-    let full = Backup::open(&context.repository, &chain.points[0].folder)?;
+    let full = Backup::open(&context.repository, &chain.points[0].dir)?;
     let mut fold = Fold::new(full, &chain, Repository::plain(scratch))?;
 
     let cancel = SignalSender::new();

@@ -127,15 +127,14 @@ impl PointIndex {
         let of_target =
             self.dirs.iter().filter(|dir| skipped.is_some_and(|target| dir.cluster() == Some(target.cluster)));
         let of_target = BTreeSet::from_iter(of_target.map(|dir| self.root.join(&dir.name)));
-        let sequence = last.folder.file_name().and_then(|name| parse_sequence(name.to_str()?));
+        let sequence = last.dir.file_name().and_then(|name| parse_sequence(name.to_str()?));
         let is_later = |name: &&String| parse_sequence(name) >= sequence && !of_target.contains(&self.root.join(name));
         let is_newer_backup = |dir: &&BackupDir| {
             dir.verified.is_some() && !dir.has_points && dir.time > last.time && is_later(&&dir.name)
         };
         let reason = if let Some(name) = self.unlisted.iter().find(is_later) {
             format!("the latest point is not known, since the points in {name} cannot be read")
-        } else if let Some(newest) = self.catalog.after(last).filter(|point| !of_target.contains(&point.folder)).last()
-        {
+        } else if let Some(newest) = self.catalog.after(last).filter(|point| !of_target.contains(&point.dir)).last() {
             format!(
                 "the latest point, of {}, lacks a complete full backup or a point before it, or these cannot be read",
                 newest.date()

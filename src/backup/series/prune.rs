@@ -176,8 +176,8 @@ mod tests {
         assert_eq!(pruned(&[by_hand.clone(), full(1), full(2), full(3), full(4)], 1), "3 1");
         let unverified = BackupDir { verified: None, ..full(2) };
         assert_eq!(pruned(&[by_hand.clone(), full(1), unverified, full(3)], 1), "1");
-        let damaged = BackupDir { header: None, ..by_hand };
-        assert!(surplus(&[damaged, full(1), full(2)], CLUSTER, 1).is_err());
+        let corrupted = BackupDir { header: None, ..by_hand };
+        assert!(surplus(&[corrupted, full(1), full(2)], CLUSTER, 1).is_err());
 
         let foreign = BackupDir { header: Some(Header { cluster: Some(8), since: None }), ..full(1) };
         let unreadable = BackupDir { header: None, verified: None, ..full(2) };

@@ -142,10 +142,10 @@ impl Run {
             payload_bytes: payload_bytes(repository, dir, &files)?,
             keys: backup.keys(),
             etcd_keys: backup.count_etcd_keys()?,
-            consistent: backup.is_of_one_moment(),
+            consistent: backup.is_consistent(),
             is_damaged: false,
             origin: None,
-            cut: backup.cut().filter(|_| has_points).map(|cut| cut.to_string()),
+            cut: backup.snapshot_id().filter(|_| has_points).map(|snapshot_id| snapshot_id.to_string()),
         })
     }
 

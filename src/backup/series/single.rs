@@ -8,7 +8,7 @@ use super::{
     sidecars::{HEADER_FILE, write_sidecar},
 };
 use crate::{
-    Backup, Context, Error, Formats, Moments, Pace, Result, back_up,
+    Backup, Consistency, Context, Error, Formats, Pace, Result, back_up,
     files::{
         header::Header,
         parts::{LOCK, is_file_of_backup, is_made_by_backup},
@@ -22,11 +22,11 @@ pub async fn back_up_to_dir(
     dir: &Path,
     since: &[PathBuf],
     pace: Pace,
-    moments: Moments,
+    consistency: Consistency,
 ) -> Result<()> {
     ensure_not_series(&context.repository, dir)?;
     let base = (!since.is_empty()).then(|| open_backup(context, since)).transpose()?;
-    copy_with_header(context, dir, base.as_ref(), pace, moments).await?;
+    copy_with_header(context, dir, base.as_ref(), pace, consistency).await?;
     context.announce_backup().await;
     Ok(())
 }
@@ -38,7 +38,7 @@ pub(super) async fn copy_with_header(
     dir: &Path,
     base: Option<&Backup>,
     pace: Pace,
-    moments: Moments,
+    consistency: Consistency,
 ) -> Result<()> {
     let repository = &context.repository;
     let encrypts = repository.formats().recipients_fingerprint().is_some();
@@ -62,5 +62,5 @@ pub(super) async fn copy_with_header(
             write_sidecar(repository, &dir.join(HEADER_FILE), &header)?;
         }
     }
-    back_up(context, dir, base, pace, moments).await.map(drop)
+    back_up(context, dir, base, pace, consistency).await.map(drop)
 }

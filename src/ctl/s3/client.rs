@@ -23,7 +23,7 @@ use super::{
 /// How long a request is retried after its first failure. The time allows for a restart of the server.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 /// The number of attempts while the endpoint has never responded, in which case its address is probably wrong.
-const FIRST_CONTACT_TRIES: u32 = 3;
+const FIRST_CONTACT_ATTEMPTS: u32 = 3;
 /// The delay between attempts doubles from the minimum up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
@@ -94,17 +94,17 @@ impl Client {
     pub fn call(&self, action: Action<'_>, request: &Request) -> Result<Response<Bytes>, Failure> {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut first_failure = None;
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
             let failure = match self.authorize_and_send(action, request) {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            tries += 1;
+            attempts += 1;
             let is_over = if self.has_responded.load(Ordering::Relaxed) {
                 first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIME
             } else {
-                tries >= FIRST_CONTACT_TRIES
+                attempts >= FIRST_CONTACT_ATTEMPTS
             };
             // A conflict aborts a multipart upload permanently, so a retry cannot succeed.
             let has_ended_upload = failure.has_code(CONFLICT) && action(&self.bucket, None).method == "POST";

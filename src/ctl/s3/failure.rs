@@ -22,7 +22,7 @@ pub(super) enum Service {
 
 pub(super) enum Failure {
     /// No complete response came, so the request may have taken effect.
-    Unanswered(Service, String),
+    NoResponse(Service, String),
     Refused {
         service: Service,
         status: u16,
@@ -48,7 +48,7 @@ impl Failure {
             Ok(response) if response.status().is_success() => Ok(response),
             Ok(response) => Err(Failure::refusal(service, &response)),
             Err(RequestError::NotSent(reason) | RequestError::Lost(reason)) => {
-                Err(Failure::Unanswered(service, reason))
+                Err(Failure::NoResponse(service, reason))
             }
         }
     }
@@ -72,7 +72,7 @@ impl Failure {
     /// Returns whether the same request may succeed later.
     pub fn is_transient(&self) -> bool {
         match self {
-            Failure::Unanswered(..) => true,
+            Failure::NoResponse(..) => true,
             // The end of an upload sends its status before its work, and so can fail with 200. A redirect is not
             // followed, since that would send the data to another host. Proxies respond with 520 and above.
             Failure::Refused { status: 200 | 307 | 408 | 429 | 500 | 502..=504 | 520..=524, .. } => true,
@@ -117,7 +117,7 @@ impl fmt::Display for Service {
 impl fmt::Display for Failure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (service, status, code) = match self {
-            Failure::Unanswered(service, reason) => return write!(out, "{service} does not answer: {reason}"),
+            Failure::NoResponse(service, reason) => return write!(out, "{service} does not answer: {reason}"),
             Failure::NoCredentials(reason) => return out.write_str(reason),
             Failure::Refused { service, status, code } => (service, status, code.as_str()),
         };

@@ -63,7 +63,7 @@ pub(super) async fn beside_client<T>(
     if !is_configured(world) {
         return Ok(restore.await);
     }
-    require_refusals(world, env).await.map_err(|why| format!("before the restore of a closed cluster, {why}"))?;
+    require_refusals(world, env).await.map_err(|error| format!("before the restore of a closed cluster, {error}"))?;
     let mut first_served = None;
     let trying = async {
         let served = until_served(world, env).await;
@@ -142,6 +142,6 @@ async fn until_served(world: &World, env: &Platform) -> String {
 
 async fn status_of(env: &Platform, address: &str, (method, path, body): (&str, &str, &str)) -> Result<u16, String> {
     let program = Program::with_env(env.clone(), [address]);
-    let answer = program.request(method, path, None, body.as_bytes()).await;
-    answer.map(|answer| answer.status).map_err(|error| format!("{method} {path} fails: {error}"))
+    let response = program.request(method, path, None, body.as_bytes()).await;
+    response.map(|response| response.status).map_err(|error| format!("{method} {path} fails: {error}"))
 }

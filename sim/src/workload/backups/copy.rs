@@ -12,7 +12,7 @@ use matrixkv::{
     probe::Subsystem,
     types::{KeyRange, Rng},
 };
-use matrixkv_backup::{Backup, Context, Event, Moments, Pace, back_up, is_file_of_backup};
+use matrixkv_backup::{Backup, Consistency, Context, Event, Pace, back_up, is_file_of_backup};
 use serde_json::{Value, json};
 
 use super::{
@@ -90,7 +90,7 @@ pub async fn back_up_under_faults(
     let mut rng = seeded_rng(world.knobs().seed, "backup");
     let mut at = rng.duration(heal_at / 4, heal_at * 3 / (3 + increments as u32));
     let has_transactions = world.knobs().has_transactions();
-    let moments = if has_transactions || rng.chance(0.5) { Moments::One } else { Moments::PerShard };
+    let consistency = if has_transactions || rng.chance(0.5) { Consistency::Snapshot } else { Consistency::PerShard };
     if has_transactions {
         // Start early in a round, while transactions are in flight.
         let (round, latency) = (world.knobs().get::<Transactions>().transaction_round, world.knobs().latency_max());
@@ -100,7 +100,7 @@ pub async fn back_up_under_faults(
     keys.write(&world, &env, &mut rng, at).await;
     world.sleep_until(at).await;
     let mut content = Content::default();
-    for (number, folder) in BACKUP_DIRS.into_iter().enumerate().take(1 + increments) {
+    for (number, dir) in BACKUP_DIRS.into_iter().enumerate().take(1 + increments) {
         let mut base = None;
         if number > 0 {
             // Meanwhile the other clients' keys change too, and their shards split and move.
@@ -109,39 +109,39 @@ pub async fn back_up_under_faults(
             at = world.now();
             match Backup::open(&storage.repository(), Path::new(BACKUP_DIRS[number - 1])) {
                 Ok(backup) => base = Some(backup),
-                Err(why) => return wrong(&world, format!("cannot be opened: {why}")),
+                Err(error) => return wrong(&world, format!("cannot be opened: {error}")),
             }
         }
         let has_user = world.record().counters().get("users added") > 0;
-        let backup = copy(&world, &env, &storage, &mut rng, (folder, base.as_ref()), moments).await?;
-        content = content.with_files(&text(&storage, Path::new(folder)));
-        let what = format!("the backup in {folder}");
-        if backup.is_of_one_moment() {
+        let backup = copy(&world, &env, &storage, &mut rng, (dir, base.as_ref()), consistency).await?;
+        content = content.with_files(&text(&storage, Path::new(dir)));
+        let what = format!("the backup in {dir}");
+        if backup.is_consistent() {
             check_snapshot(&world, &content, &what, at..=world.now());
         } else {
             // Only a backup from a consistent snapshot includes the etcd keyspaces.
             compare_with_model(&world, &content, &what, without_reserved(KeyRange::all()), at..=world.now());
         }
-        if moments == Moments::One && !backup.is_of_one_moment() {
+        if consistency == Consistency::Snapshot && !backup.is_consistent() {
             return wrong(&world, "is not of one moment".into());
         }
         let checked = check(&world, &backup, &content, &keys, has_user, at);
-        if let Err(why) = checked.and_then(|()| ttls::check(&world, clocks, &content, &[at..=world.now()])) {
-            return wrong(&world, why);
+        if let Err(error) = checked.and_then(|()| ttls::check(&world, clocks, &content, &[at..=world.now()])) {
+            return wrong(&world, error);
         }
     }
     Some(BackedUp { storage, content, source: Source::Increments(increments) })
 }
 
-/// Writes a backup to `folder`, incremental if there is a `base`. The first attempt is interrupted, at a random time or
+/// Writes a backup to `dir`, incremental if there is a `base`. The first attempt is interrupted, at a random time or
 /// after its first file.
 async fn copy(
     world: &World,
     env: &Platform,
     storage: &SimStorage,
     rng: &mut Rng,
-    (folder, base): (&str, Option<&Backup>),
-    moments: Moments,
+    (dir, base): (&str, Option<&Backup>),
+    consistency: Consistency,
 ) -> Option<Backup> {
     let mut timeout = Some(rng.duration(Duration::from_millis(5), Duration::from_millis(300)));
     let is_after_file = rng.chance(0.4);
@@ -155,7 +155,7 @@ async fn copy(
                 file.raise();
             }
         });
-        let copying = back_up(&context, Path::new(folder), base, BACKUP_PACE, moments);
+        let copying = back_up(&context, Path::new(dir), base, BACKUP_PACE, consistency);
         let copying = with_failing_calls(world, copying);
         let copied = match timeout.take() {
             Some(_) if is_after_file => match select(pin!(copying), pin!(has_file.raised())).await {
@@ -167,10 +167,10 @@ async fn copy(
         };
         match copied {
             Some(Ok(copied)) => return Some(copied),
-            Some(Err(why)) if must_succeed(world, began) => return wrong(world, format!("fails: {why}")),
+            Some(Err(error)) if must_succeed(world, began) => return wrong(world, format!("fails: {error}")),
             Some(Err(_)) => world.sleep(BACK_OFF.1).await,
             // The interruption may come after the last file, while the snapshot is being released.
-            None => match Backup::open(&storage.repository(), Path::new(folder)) {
+            None => match Backup::open(&storage.repository(), Path::new(dir)) {
                 Ok(complete) => return Some(complete),
                 Err(_) if is_after_file && rng.chance(0.5) => world.sleep(OUTLASTS_SNAPSHOT).await,
                 Err(_) => {}
@@ -239,8 +239,8 @@ fn note_read(world: &World, content: &Content, during: RangeInclusive<Duration>)
     world.record().ledger.read(watcher, "the backup".into(), during.into_inner().into(), found.into());
 }
 
-pub fn wrong<T>(world: &World, why: String) -> Option<T> {
-    world.record().violation(Invariant::Backup, world.now(), format!("the backup {why}"));
+pub fn wrong<T>(world: &World, reason: String) -> Option<T> {
+    world.record().violation(Invariant::Backup, world.now(), format!("the backup {reason}"));
     None
 }
 
@@ -304,8 +304,8 @@ impl OwnKeys {
 }
 
 /// Returns the concatenated files of a backup.
-fn text(storage: &SimStorage, folder: &Path) -> String {
-    let is_own = |path: &Path| path.strip_prefix(folder).is_ok_and(|name| is_file_of_backup(&name.to_string_lossy()));
+fn text(storage: &SimStorage, dir: &Path) -> String {
+    let is_own = |path: &Path| path.strip_prefix(dir).is_ok_and(|name| is_file_of_backup(&name.to_string_lossy()));
     storage.volume().files().filter(|(path, _)| is_own(path)).map(|(_, bytes)| String::from_utf8_lossy(bytes)).collect()
 }
 
@@ -334,5 +334,5 @@ fn check(
     let settings = content.metadata["settings"].as_object().into_iter().flatten();
     let settings: Vec<Value> = settings.map(|(key, value)| json!({ "key": key, "value": value })).collect();
     let checked = model.intents.settings.check_shown(&json!({ "settings": settings }).to_string(), known_by);
-    checked.map_err(|why| format!("has a wrong setting: {why}"))
+    checked.map_err(|error| format!("has a wrong setting: {error}"))
 }

@@ -62,8 +62,8 @@ impl Workload for Backups {
             phases.wait_for(Phase::Healed).await;
             let check =
                 series::check_lasting_problem(world.clone(), problem, seeded_rng(world.knobs().seed, "problem"));
-            if let Err(why) = world.watcher().spawn(check).await.expect("clients do not die") {
-                return copy::wrong(&world, why).unwrap_or_default();
+            if let Err(error) = world.watcher().spawn(check).await.expect("clients do not die") {
+                return copy::wrong(&world, error).unwrap_or_default();
             }
         }
         phases.wait_for(Phase::Stopped).await;

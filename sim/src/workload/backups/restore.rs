@@ -10,7 +10,7 @@ use matrixkv::{
     etcd_layer::rows::RESERVED_RANGE_START,
     wire::Versioned,
 };
-use matrixkv_backup::{Backup, Mode, Moments, RestoreOptions, Selection, Tries, back_up, restore};
+use matrixkv_backup::{Backup, Consistency, Mode, RestoreOptions, RetryOptions, Selection, back_up, restore};
 use serde_json::{Value, json};
 
 use super::{
@@ -36,7 +36,7 @@ use crate::{
 /// The timeout for the new cluster to start, and to accept a key.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-const TRIES: Tries = Tries { in_flight: 8, give_up: TIMEOUT };
+const RETRY: RetryOptions = RetryOptions { in_flight: 8, give_up: TIMEOUT };
 
 /// The interval for polling whether a node is ready, or serves an unauthenticated client.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -97,8 +97,8 @@ pub(super) async fn require_equal_restore(first: &World, backed_up: BackedUp) {
         // The backup brings its own settings.
         world.intend(|intents| intents.voters = 0);
         let checking = check(world.clone(), backed_up, rng.chance(0.3), unused_from);
-        if let Err(why) = client_machine(0).spawn(checking).await.expect("clients do not die") {
-            return second::fail(&world, Invariant::Backup, why);
+        if let Err(error) = client_machine(0).spawn(checking).await.expect("clients do not die") {
+            return second::fail(&world, Invariant::Backup, error);
         }
         world.record().count("backups restored", 1);
         if nodes < 3 {
@@ -154,38 +154,40 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     let backup = backup.and_then(|backup| backup.verify().map(|()| backup)).map_err(|error| error.to_string())?;
     if !has_owner && !saved.users().is_empty() {
         let refusal =
-            Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, Mode::AddMissing, TRIES, || {}).await;
+            Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, Mode::AddMissing, RETRY, || {}).await;
         if !refusal.is_err_and(|error| error.to_string().contains("open to every client")) {
             return Err("keys of a protected cluster are restored into an open one".into());
         }
     }
-    let options = RestoreOptions { overwrite: false, tries: TRIES, token: "the-token-of-the-restore".into() };
+    let options = RestoreOptions { overwrite: false, retry: RETRY, token: "the-token-of-the-restore".into() };
     let progress = closed::Progress::default();
     let restoring = restore(env, &owner, &backup, options, progress.on_key());
     let restoring = pin!(closed::beside_client(&world, env, &progress, restoring));
     let restored = match select(restoring, pin!(reads_without_token(env, &last, saved))).await {
-        Either::Left((restored, _)) => restored?.map_err(|why| format!("the restore fails: {why}"))?,
+        Either::Left((restored, _)) => restored?.map_err(|error| format!("the restore fails: {error}"))?,
         Either::Right(_) => return Err("a stranger reads keys of a protected cluster during the restore".into()),
     };
-    if let Some(why) = restored.refused.iter().chain(&restored.sums.refused).next() {
-        return Err(format!("the restore fails: {why}"));
+    if let Some(reason) = restored.refused.iter().chain(&restored.stats.refused).next() {
+        return Err(format!("the restore fails: {reason}"));
     }
 
     // The first cluster's clients must be able to keep using their token.
     let reader = if saved.users().is_empty() { owner[0].clone() } else { with_token(&last) };
     closed::require_service(&world, env, if saved.users().is_empty() { OWNER } else { login::TOKEN }).await?;
     let rows =
-        undo::read_rows(env, &reader).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
+        undo::read_rows(env, &reader).await.map_err(|error| format!("the restored cluster cannot be read: {error}"))?;
     let mut found =
         Content { rows, metadata: request(env, &reader, "GET", "/export/metadata", "").await?, stamp: None };
     let users = found.metadata["users"].as_array_mut().ok_or("the restored cluster shows no users")?;
     if users.extract_if(.., |user| user["name"] == OWNER).count() != usize::from(has_owner) {
         return Err("the restore has removed a user of the new cluster".into());
     }
-    saved.check_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
+    saved.check_restored(&found, env.now().since(began)).map_err(|error| format!("the restored cluster {error}"))?;
     // Only a backup from a consistent snapshot includes the keyspaces.
-    if backup.is_of_one_moment() && !keyspaces.is_empty() {
-        require_keyspaces(env, &reader, &keyspaces).await.map_err(|why| format!("a restored etcd keyspace {why}"))?;
+    if backup.is_consistent() && !keyspaces.is_empty() {
+        require_keyspaces(env, &reader, &keyspaces)
+            .await
+            .map_err(|error| format!("a restored etcd keyspace {error}"))?;
     }
     require_new_versions(env, &reader, saved, unused_from).await?;
     undo::require_undo(env, &reader, &backup, saved, began).await?;
@@ -207,9 +209,9 @@ async fn require_keyspaces(env: &Platform, node: &str, wanted: &Rows) -> Result<
     let mut next = Some(RESERVED_RANGE_START.to_vec());
     while let Some(start) = next {
         let path = format!("/scan?consistent=false&start-base64={}", encoded(&BASE64_STANDARD.encode(start)));
-        let answer = program.request("GET", &path, Some(ETCD_ROWS_HEADER), &[]).await;
-        let page = answer.as_ref().ok().filter(|it| it.status == 200).and_then(|it| parse_page(&it.body));
-        let page = page.ok_or_else(|| format!("cannot be read: {answer:?}"))?;
+        let response = program.request("GET", &path, Some(ETCD_ROWS_HEADER), &[]).await;
+        let page = response.as_ref().ok().filter(|it| it.status == 200).and_then(|it| parse_page(&it.body));
+        let page = page.ok_or_else(|| format!("cannot be read: {response:?}"))?;
         found.extend(page.rows.iter().map(|(key, value)| (key.to_vec(), (value.to_vec(), None))));
         next = page.next.map(Vec::from);
     }
@@ -220,7 +222,7 @@ async fn require_keyspaces(env: &Platform, node: &str, wanted: &Rows) -> Result<
 async fn require_new_versions(env: &Platform, node: &str, saved: &Content, unused_from: u64) -> Result<(), String> {
     let program = Program::with_env(env.clone(), [node]);
     for key in saved.rows.keys() {
-        let found = program.get(key).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
+        let found = program.get(key).await.map_err(|error| format!("the restored cluster cannot be read: {error}"))?;
         if let Some(Versioned { version, .. }) = found.filter(|found| found.version < unused_from) {
             let key = name(key);
             return Err(format!(
@@ -251,7 +253,7 @@ async fn restore_in_use(env: &Platform, node: &str, backup: &Backup, saved: &Con
     request(env, node, "POST", "/set", r#"{"key":"in use","value":""}"#).await?;
     let users = request(env, node, "GET", "/users", "").await?;
     for overwrite in [false, true] {
-        let options = RestoreOptions { overwrite, tries: TRIES, token: "another-token".into() };
+        let options = RestoreOptions { overwrite, retry: RETRY, token: "another-token".into() };
         let refusal = restore(env, &nodes, backup, options, || {}).await.err();
         if refusal.is_none() != overwrite {
             return Err(format!("a restore into a cluster in use, with overwrite = {overwrite}, gives {refusal:?}"));
@@ -273,25 +275,25 @@ fn put_administrator(name: &str) -> String {
 /// nor complete the full backup once its last file has been removed.
 async fn require_refusal(env: &Platform, storage: &SimStorage, node: &str, last: &Backup) -> Result<(), String> {
     let context = storage.context(env, &[node.to_owned()]);
-    let increment = back_up(&context, Path::new("/foreign"), Some(last), BACKUP_PACE, Moments::PerShard).await;
+    let increment = back_up(&context, Path::new("/foreign"), Some(last), BACKUP_PACE, Consistency::PerShard).await;
     if !increment.is_err_and(|error| error.to_string().contains("another cluster")) {
         return Err("an increment is made since the backup of another cluster".into());
     }
-    let folder = Path::new(BACKUP_DIRS[0]);
-    let files = Backup::open(&storage.repository(), folder).map_err(|error| error.to_string())?.shards();
-    storage.volume().remove(&folder.join(format!("{files:06}.rows")));
-    match back_up(&context, folder, None, BACKUP_PACE, Moments::PerShard).await {
+    let dir = Path::new(BACKUP_DIRS[0]);
+    let files = Backup::open(&storage.repository(), dir).map_err(|error| error.to_string())?.shards();
+    storage.volume().remove(&dir.join(format!("{files:06}.rows")));
+    match back_up(&context, dir, None, BACKUP_PACE, Consistency::PerShard).await {
         Ok(_) if files == 1 => Ok(()),
         Ok(_) => Err("a backup is continued with the keys of another cluster".into()),
-        Err(why) if files > 1 && why.to_string().contains("another cluster") => Ok(()),
-        Err(why) => Err(format!("a backup of the restored cluster fails: {why}")),
+        Err(error) if files > 1 && error.to_string().contains("another cluster") => Ok(()),
+        Err(error) => Err(format!("a backup of the restored cluster fails: {error}")),
     }
 }
 
 /// Sends a request and returns the JSON body of the response. Fails unless the status is 200.
 async fn request(env: &Platform, node: &str, method: &str, path: &str, body: &str) -> Result<Value, String> {
     let program = Program::with_env(env.clone(), [node]);
-    let answer = program.request(method, path, None, body.as_bytes()).await.map_err(|error| error.to_string())?;
-    let json = serde_json::from_slice(&answer.body).ok().filter(|_| answer.status == 200);
-    json.ok_or_else(|| format!("{method} {path}: {} {}", answer.status, String::from_utf8_lossy(&answer.body)))
+    let response = program.request(method, path, None, body.as_bytes()).await.map_err(|error| error.to_string())?;
+    let json = serde_json::from_slice(&response.body).ok().filter(|_| response.status == 200);
+    json.ok_or_else(|| format!("{method} {path}: {} {}", response.status, String::from_utf8_lossy(&response.body)))
 }

@@ -9,14 +9,14 @@ use matrixkv::{
     env::Platform,
     types::{Instant, KeyRange},
 };
-use matrixkv_backup::{Backup, Mode, Preview, Selection, Tries};
+use matrixkv_backup::{Backup, Mode, Preview, RetryOptions, Selection};
 
 use super::{
     content::{Content, Rows, aged_up_to, compare},
     copy::BACKUP_PREFIX,
 };
 
-const TRIES: Tries = Tries { in_flight: 2, give_up: std::time::Duration::from_secs(30) };
+const RETRY: RetryOptions = RetryOptions { in_flight: 2, give_up: std::time::Duration::from_secs(30) };
 
 /// The prefix under which copies of the keys are restored.
 const COPIES: &[u8] = b"\0\0copy/";
@@ -47,7 +47,7 @@ pub(super) async fn require_undo(
 
     let selection = Selection::prefix(BACKUP_PREFIX);
     let preview = selection
-        .preview(env, &nodes, backup, Mode::AddMissing, TRIES, || {})
+        .preview(env, &nodes, backup, Mode::AddMissing, RETRY, || {})
         .await
         .map_err(|error| error.to_string())?;
     let (different, equal) = (is_different.into(), (!is_different).into());
@@ -55,19 +55,19 @@ pub(super) async fn require_undo(
     if preview != expected {
         return Err(format!("a dry run counts {preview:?}, not {expected:?}"));
     }
-    let sums = selection
-        .restore(env, &nodes, backup, Mode::AddMissing, TRIES, || {})
+    let stats = selection
+        .restore(env, &nodes, backup, Mode::AddMissing, RETRY, || {})
         .await
         .map_err(|error| error.to_string())?;
-    if (sums.done, sums.kept) != (expected.missing, 1) {
-        return Err(format!("a restore of the {} missing keys of a prefix gives {sums:?}", deleted.len()));
+    if (stats.done, stats.kept) != (expected.missing, 1) {
+        return Err(format!("a restore of the {} missing keys of a prefix gives {stats:?}", deleted.len()));
     }
     require_rows(env, node, &wanted, began).await?;
 
-    selection.restore(env, &nodes, backup, Mode::Overwrite, TRIES, || {}).await.map_err(|error| error.to_string())?;
+    selection.restore(env, &nodes, backup, Mode::Overwrite, RETRY, || {}).await.map_err(|error| error.to_string())?;
     selection
         .moved_to(COPIES)
-        .restore(env, &nodes, backup, Mode::AddMissing, TRIES, || {})
+        .restore(env, &nodes, backup, Mode::AddMissing, RETRY, || {})
         .await
         .map_err(|error| error.to_string())?;
     for key in own {
@@ -90,8 +90,8 @@ async fn require_rewind(
     let program = Program::with_env(env.clone(), [node]);
     let nodes = [node.to_owned()];
     let selection = Selection::prefix(BACKUP_PREFIX);
-    if !backup.is_of_one_moment() {
-        let rewound = selection.restore(env, &nodes, backup, Mode::Rewind, TRIES, || {}).await;
+    if !backup.is_consistent() {
+        let rewound = selection.restore(env, &nodes, backup, Mode::Rewind, RETRY, || {}).await;
         return if rewound.is_ok() { Err("keys are rewound to a per-shard backup".into()) } else { Ok(()) };
     }
     let range = KeyRange::of_prefix(BACKUP_PREFIX);
@@ -117,9 +117,9 @@ async fn require_rewind(
     // A key whose TTL ends just now may still be in the cluster, and then counts too.
     let expiring = wanted.iter().filter(|(key, (_, ttl))| range.contains(key) && ttl.is_some()).count();
     let expected = extra.len() as u64..=(extra.len() + expiring) as u64;
-    let preview = selection.preview(env, &nodes, backup, Mode::Rewind, TRIES, || {}).await;
-    let sums = selection.restore(env, &nodes, backup, Mode::Rewind, TRIES, || {}).await;
-    let counts = [preview.map(|preview| preview.extra), sums.map(|sums| sums.deleted)];
+    let preview = selection.preview(env, &nodes, backup, Mode::Rewind, RETRY, || {}).await;
+    let stats = selection.restore(env, &nodes, backup, Mode::Rewind, RETRY, || {}).await;
+    let counts = [preview.map(|preview| preview.extra), stats.map(|stats| stats.deleted)];
     if !counts.iter().all(|count| count.as_ref().is_ok_and(|count| expected.contains(count))) {
         return Err(format!("a dry run and a rewind count the deletions {counts:?}, not {expected:?}"));
     }
@@ -129,7 +129,7 @@ async fn require_rewind(
 async fn require_rows(env: &Platform, node: &str, wanted: &Rows, began: Instant) -> Result<(), String> {
     let found = read_rows(env, node).await?;
     compare(&found, wanted, |_| true, aged_up_to(env.now().since(began)))
-        .map_err(|why| format!("after the restore of a prefix the cluster {why}"))
+        .map_err(|error| format!("after the restore of a prefix the cluster {error}"))
 }
 
 /// Reads all keys with their TTLs. It uses ordinary client requests, so as not to depend on the export code.

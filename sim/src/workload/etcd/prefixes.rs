@@ -17,14 +17,14 @@ use matrixkv::{
     },
     types::KeyRange,
 };
-use matrixkv_backup::{Mode, Moments, Preview, Selection, back_up};
+use matrixkv_backup::{Consistency, Mode, Preview, Selection, back_up};
 use serde_json::json;
 
 use super::{
     caller::Caller,
     history::{is_unknown, revision_of},
     holder,
-    tools::{PACE, TRIES, keyspace_title},
+    tools::{PACE, RETRY, keyspace_title},
 };
 use crate::{
     client::BACK_OFF,
@@ -231,7 +231,7 @@ async fn restore_one(mut owner: Writer, mut rival: Writer, plan: &Plan) {
     let context = SimStorage::default().context(env, &nodes);
     let backup = loop {
         let dir = format!("/prefix-{}", world.now().as_millis());
-        if let Ok(backup) = back_up(&context, Path::new(&dir), None, PACE, Moments::One).await {
+        if let Ok(backup) = back_up(&context, Path::new(&dir), None, PACE, Consistency::Snapshot).await {
             break backup;
         }
         if world.now() >= plan.end_at {
@@ -257,7 +257,7 @@ async fn restore_one(mut owner: Writer, mut rival: Writer, plan: &Plan) {
     let mode = pick(&mut owner.caller.rng, &[Mode::AddMissing, Mode::Overwrite, Mode::Rewind]);
     let selection = Selection::prefix(owner.prefix.as_bytes());
     let Ok(keyspace) = backup.keyspace(keyspace_title(world)) else { return };
-    let preview = keyspace.preview(env, &nodes, &selection, mode, TRIES).await.ok();
+    let preview = keyspace.preview(env, &nodes, &selection, mode, RETRY).await.ok();
     let began = history.lock().newest;
     let race = async {
         let mut raced = BTreeSet::new();
@@ -269,7 +269,7 @@ async fn restore_one(mut owner: Writer, mut rival: Writer, plan: &Plan) {
         }
         raced
     };
-    let (restored, raced) = join(keyspace.restore(env, &nodes, &selection, mode, TRIES, |_| {}), race).await;
+    let (restored, raced) = join(keyspace.restore(env, &nodes, &selection, mode, RETRY, |_| {}), race).await;
     let mut after = None;
     if restored.is_ok() {
         world.record().count("etcd prefixes restored", 1);

@@ -10,7 +10,7 @@ use matrixkv::{
         proto::{RangeRequest, RangeResponse},
     },
 };
-use matrixkv_backup::{Backup, Moments, Pace, Tries, back_up, restore_keyspaces};
+use matrixkv_backup::{Backup, Consistency, Pace, RetryOptions, back_up, restore_keyspaces};
 use serde_json::{Value, json};
 
 use super::{
@@ -34,8 +34,8 @@ const SHARER: &str = "sharer";
 const LIMITED: &str = "limited";
 pub const PACE: Pace = Pace { rate: None, page_bytes: 64 << 10 };
 /// The restore keeps retrying for longer than the faults of a run last.
-pub const TRIES: Tries = Tries { in_flight: 4, give_up: Duration::from_secs(90) };
-const FOLDER: &str = "/keyspace";
+pub const RETRY: RetryOptions = RetryOptions { in_flight: 4, give_up: Duration::from_secs(90) };
+const BACKUP_DIR: &str = "/keyspace";
 /// How long after the end of the plan a restore may still begin, if faults have delayed its backup.
 const LATE_BY_MAX: Duration = Duration::from_secs(5);
 
@@ -77,10 +77,10 @@ async fn stay_within_prefixes(mut caller: Caller, mut user: Value) {
         let Ok(connection) = caller.connect_to(node).await else { continue };
         match within(&caller.env, TIMEOUT, connection.call::<RangeResponse>("KV/Range", &all_keys())).await {
             Some(Ok(_)) => {
-                let why = format!("node{node} lists the whole keyspace for a user with a prefix");
-                return world.record().violation(Invariant::Rights, world.now(), why);
+                let message = format!("node{node} lists the whole keyspace for a user with a prefix");
+                return world.record().violation(Invariant::Rights, world.now(), message);
             }
-            Some(Err(why)) if why == Status::PERMISSION_DENIED => world.record().count("etcd lists denied", 1),
+            Some(Err(error)) if error == Status::PERMISSION_DENIED => world.record().count("etcd lists denied", 1),
             _ => {}
         }
     }
@@ -96,13 +96,13 @@ pub async fn restore(caller: Caller, plan: &Plan) {
     world.sleep_until(caller.rng.duration(plan.heal_at / 5, plan.heal_at / 2)).await;
     let context = SimStorage::default().context(env, &nodes);
     let (backup, backed_up) = loop {
-        let (first, folder) = (caller.history.lock().newest, format!("{FOLDER}-{}", world.now().as_millis()));
+        let (first, dir) = (caller.history.lock().newest, format!("{BACKUP_DIR}-{}", world.now().as_millis()));
         if first > 1
-            && back_up(&context, Path::new(&folder), None, PACE, Moments::One).await.is_ok()
+            && back_up(&context, Path::new(&dir), None, PACE, Consistency::Snapshot).await.is_ok()
             // A read after the backup gives an upper bound on the backup's revision.
             && let Ok(after) = caller.range(RangeRequest { count_only: true, ..all_keys() }).await
         {
-            let backup = Backup::open(&context.repository, Path::new(&folder));
+            let backup = Backup::open(&context.repository, Path::new(&dir));
             let backup = backup.expect("the storage of the administrator has no faults");
             break (backup, first..=after.header.unwrap_or_default().revision);
         }
@@ -117,7 +117,7 @@ pub async fn restore(caller: Caller, plan: &Plan) {
     }
     let (began, title) = (world.now(), keyspace_title(world));
     caller.history.lock().is_restore_open = true;
-    let outcomes = restore_keyspaces(env, &nodes, &backup, &[title.into()], true, TRIES).await;
+    let outcomes = restore_keyspaces(env, &nodes, &backup, &[title.into()], true, RETRY).await;
     // A restore fails on a full disk, which leaves the keyspace's contents unknown.
     let Some(Ok(done)) = outcomes.into_iter().flatten().next() else { return };
     let revision = done.rsplit(' ').next().and_then(|last| last.parse().ok()).expect("the sentence ends with it");

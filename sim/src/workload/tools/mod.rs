@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join;
 use matrixkv::{env::SignalSender, types::Rng};
-use matrixkv_backup::{Entry, Pairs, Sums, Tries, load};
+use matrixkv_backup::{Entry, LoadStats, Pairs, RetryOptions, load};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -23,7 +23,7 @@ use crate::{
 
 const PREFIX: &str = "tool/";
 const KEYS: usize = 12;
-const TRIES: Tries = Tries { in_flight: 3, give_up: Duration::from_secs(30) };
+const RETRY: RetryOptions = RetryOptions { in_flight: 3, give_up: Duration::from_secs(30) };
 
 /// The longest pause before a load.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -79,9 +79,9 @@ async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng, p
     let entry = |number| (format!("{PREFIX}{number}").into_bytes(), Entry::permanent(value.clone().into_bytes()));
     let pairs: Pairs = (0..KEYS).map(entry).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| world.client_address(*node)).collect();
-    let sums = load(&client.env, &addresses, pairs, TRIES, Sums::default(), move || progress.raise()).await;
+    let stats = load(&client.env, &addresses, pairs, RETRY, LoadStats::default(), move || progress.raise()).await;
     // The totals do not say which keys failed, so after any failure all outcomes are unknown.
-    let outcome = if sums.done == KEYS as u64 { Ok(()) } else { Err(Error::Abandoned) };
+    let outcome = if stats.done == KEYS as u64 { Ok(()) } else { Err(Error::Abandoned) };
     (0..KEYS).for_each(|number| client.note_write(&format!("{PREFIX}{number}"), &value, &outcome));
-    world.record().count("keys that a tool has loaded", sums.done);
+    world.record().count("keys that a tool has loaded", stats.done);
 }

@@ -58,7 +58,13 @@ pub fn rows_of(backup: &Backup) -> matrixkv_backup::Result<Rows> {
 impl Site {
     /// Returns all points that were ever stored, by their snapshots.
     fn all_points(&self) -> BTreeMap<ConsistentSnapshotId, Point> {
-        self.storage.volume().archive.keys().filter_map(|path| point_at(path)).map(|point| (point.cut, point)).collect()
+        self.storage
+            .volume()
+            .archive
+            .keys()
+            .filter_map(|path| point_at(path))
+            .map(|point| (point.snapshot_id, point))
+            .collect()
     }
 
     fn archived_text(&self, path: &Path) -> String {
@@ -71,14 +77,16 @@ impl Site {
         let (last, backup) = open_point(context, &self.root, time, None, Arc::new(SimStorage::default())).await?;
         let rows = rows_of(&backup)?;
         let points = self.all_points();
-        let before = |point: &Point| points.get(&point.since.filter(|_| Some(point.cut) != backup.cut())?).cloned();
+        let before = |point: &Point| {
+            points.get(&point.since.filter(|_| Some(point.snapshot_id) != backup.snapshot_id())?).cloned()
+        };
         let mut chain = Vec::from_iter(std::iter::successors(Some(last.clone()), before));
         let stamp = Content::default().with_files(&self.archived_text(&last.path())).stamp;
         let metadata =
             chain.iter().map(|point| Content::default().with_files(&self.archived_text(&point.path())).metadata);
         let metadata = metadata.into_iter().find(|metadata| !metadata.is_null()).unwrap_or_default();
         chain.reverse();
-        let window = self.log().snapshots[&last.cut].clone();
+        let window = self.log().snapshots[&last.snapshot_id].clone();
         Ok(Restored { chain, content: Content { rows, metadata, stamp }, window })
     }
 
@@ -86,8 +94,9 @@ impl Site {
     fn check_content(&self, restored: &Restored, clocks: Clocks) -> Result<(), String> {
         let name = restored.chain.last().expect("a chain has a point").name();
         check_snapshot(&self.world, &restored.content, &format!("the backup's point {name}"), restored.window.clone());
-        let windows = Vec::from_iter(restored.chain.iter().map(|point| self.log().snapshots[&point.cut].clone()));
-        ttls::check(&self.world, clocks, &restored.content, &windows).map_err(|why| format!("{name} {why}"))
+        let windows =
+            Vec::from_iter(restored.chain.iter().map(|point| self.log().snapshots[&point.snapshot_id].clone()));
+        ttls::check(&self.world, clocks, &restored.content, &windows).map_err(|error| format!("{name} {error}"))
     }
 
     /// Restores `latest` with `context`. Returns the error of the restore, if it is refused.
@@ -113,13 +122,13 @@ impl Site {
         let point = &self.all_points()[&wanted.id];
         let Ok(restored) = self.restore(context, RestoreTime::At(point.time)).await else { return Ok(()) };
         self.check_content(&restored, clocks)?;
-        let window = self.log().snapshots[&point.cut].clone();
+        let window = self.log().snapshots[&point.snapshot_id].clone();
         let given = restored.chain.last().expect("a chain has a point");
         // Nothing shows that the clock has shown a time twice if the first point of that time is gone, or if the step
         // was exactly as long as the pause between two points.
         let is_step_between =
             self.log().steps_back.iter().any(|(at, _)| (window.start()..restored.window.end()).contains(&at));
-        if !self.can_restore(point) || is_step_between && given.since == Some(point.cut) {
+        if !self.can_restore(point) || is_step_between && given.since == Some(point.snapshot_id) {
             return Ok(());
         }
         self.world.record().count("restores to a named time", 1);
@@ -139,9 +148,9 @@ impl Site {
         let points = self.all_points();
         let volume = self.storage.volume();
         let has_full_backup = |point: &&Point| {
-            let mut files = volume.archive.keys().filter(|path| path.parent() == Some(&point.folder));
-            let verified = volume.archive.get(&point.folder.join("verified.json"));
-            verified.is_some_and(|json| String::from_utf8_lossy(json).contains(&point.cut.to_string()))
+            let mut files = volume.archive.keys().filter(|path| path.parent() == Some(&point.dir));
+            let verified = volume.archive.get(&point.dir.join("verified.json"));
+            verified.is_some_and(|json| String::from_utf8_lossy(json).contains(&point.snapshot_id.to_string()))
                 && files.all(|path| volume.exists(path))
         };
         let chain = std::iter::successors(Some(point), |point| points.get(&point.since?));
@@ -160,7 +169,7 @@ impl Site {
         let mut last_dir = None;
         let last = wanted.next_back();
         match wanted
-            .filter(|point| last_dir.replace(&point.folder) != last_dir)
+            .filter(|point| last_dir.replace(&point.dir) != last_dir)
             .chain(last)
             .find(|point| !self.can_restore(point))
         {
@@ -173,7 +182,7 @@ impl Site {
     fn storage_up_to(&self, point: &Point, is_hidden: impl Fn(&Path) -> bool) -> SimStorage {
         let is_wanted = |path: &PathBuf| match point_at(path) {
             Some(other) => other.number < point.number || other == *point,
-            None => path.starts_with(&self.root) && path.parent() <= Some(&point.folder) && !is_hidden(path),
+            None => path.starts_with(&self.root) && path.parent() <= Some(&point.dir) && !is_hidden(path),
         };
         let volume = self.storage.volume();
         SimStorage::with_files(
@@ -187,7 +196,10 @@ impl Site {
         let files = Vec::from_iter(self.storage.volume().archive.keys().cloned());
         for verified in files.iter().filter(|path| path.starts_with(&self.root) && path.ends_with("verified.json")) {
             let json: serde_json::Value = serde_json::from_str(&self.archived_text(verified)).unwrap_or_default();
-            let Some(point) = json["cut"].as_str().and_then(|cut| points.get(&cut.parse().ok()?)) else { continue };
+            let Some(point) = json["cut"].as_str().and_then(|snapshot_id| points.get(&snapshot_id.parse().ok()?))
+            else {
+                continue;
+            };
             let reader = self.reader(&self.storage_up_to(point, |path| path == verified), 0..KEYS);
             let Ok(restored) = self.restore(&reader, RestoreTime::Latest).await else { continue };
             let is_row_file = |path: &&PathBuf| {
@@ -196,7 +208,7 @@ impl Site {
             };
             let text = String::from_iter(files.iter().filter(is_row_file).map(|path| self.archived_text(path)));
             let full = Content::default().with_files(&text);
-            let began = *self.log().snapshots[&restored.chain[0].cut].start();
+            let began = *self.log().snapshots[&restored.chain[0].snapshot_id].start();
             let is_calm = clocks.are_right && self.world.model().is_calm_since(began);
             // Allow an error: each point ages keys by the smallest clock advance of any shard, and the stores do not
             // take their snapshots at the same time.
@@ -205,8 +217,9 @@ impl Site {
             let ttl_fits = |ttl, left: Option<Duration>| left.is_some_and(|left| left.abs_diff(ttl) <= ttl_error_max);
             let ranges = full.without_dead_rows(KeyRange::all());
             let is_live = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
-            compare(&restored.content.rows, &full.rows, is_live, ttl_fits)
-                .map_err(|why| format!("{} differs from the full backup of its snapshot: it {why}", point.name()))?;
+            compare(&restored.content.rows, &full.rows, is_live, ttl_fits).map_err(|error| {
+                format!("{} differs from the full backup of its snapshot: it {error}", point.name())
+            })?;
             self.world.record().count("points compared with a full backup", 1);
         }
         Ok(())

@@ -368,7 +368,7 @@ pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks
     let ((), operated) = join(change_own_keys(&world, heal_at), with_failing_calls(&world, operating)).await;
     let backed_up = match operated {
         Ok(()) => operator.finish().await,
-        Err(why) => Err(why),
+        Err(error) => Err(error),
     };
-    backed_up.map_or_else(|why| wrong(&world, why), Some)
+    backed_up.map_or_else(|error| wrong(&world, error), Some)
 }

@@ -9,7 +9,7 @@ use std::{
 
 use matrixkv::{env::within, types::Rng};
 use matrixkv_backup::{
-    Backup, Context, Event, Moments,
+    Backup, Consistency, Context, Event,
     series::{self, BackupState, RunOptions},
 };
 
@@ -31,7 +31,12 @@ use crate::{
 pub async fn run_nightly_backups(site: &Site, until: Duration, mut rng: Rng) -> Result<(), String> {
     let world = &site.world;
     let root = site.root.with_file_name("nightly");
-    let options = RunOptions { keep: pick(&mut rng, &[1, 2]), increments: 2, moments: Moments::One, pace: BACKUP_PACE };
+    let options = RunOptions {
+        keep: pick(&mut rng, &[1, 2]),
+        increments: 2,
+        consistency: Consistency::Snapshot,
+        pace: BACKUP_PACE,
+    };
     let mut key = 0;
     let mut has_succeeded = false;
     while world.now() < until {
