@@ -47,7 +47,8 @@ use crate::{
     error::parse_response,
     files::{
         changes::Changes,
-        parts::{self, Backup, Link, Writer},
+        parts::{self, Backup, Link},
+        writer::Writer,
     },
 };
 

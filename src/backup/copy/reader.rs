@@ -21,7 +21,8 @@ use crate::{
     error::{parse_response, parse_snapshot_response},
     files::{
         changes::{Changes, all_rows},
-        parts::{Backup, Writer},
+        parts::Backup,
+        writer::Writer,
     },
 };
 

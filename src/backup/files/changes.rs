@@ -124,7 +124,7 @@ mod tests {
     use super::*;
     use crate::{
         Entry, Formats, Pairs, Repository,
-        files::parts::{Writer, lock},
+        files::{parts::lock, writer::Writer},
         storage::temporary_repository,
     };
 

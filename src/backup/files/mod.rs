@@ -10,3 +10,4 @@ pub mod pairs;
 pub mod parts;
 mod records;
 pub mod rows;
+pub mod writer;

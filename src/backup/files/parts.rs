@@ -14,26 +14,20 @@
 use std::path::{Path, PathBuf};
 
 use matrixkv_base::wire::ConsistentSnapshotId;
-use matrixkv_client::{
-    api::export::Metadata,
-    row_format::{FILE_HEADER_LINE, escape},
-};
+use matrixkv_client::{api::export::Metadata, row_format::FILE_HEADER_LINE};
 use matrixkv_env::Lock;
-use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
+use matrixkv_etcd::rows::RESERVED_RANGE_START;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    outline::Outline,
-    pairs::{STAMP, stamp_line},
-};
-use crate::{BackupSize, Error, ErrorKind, NewFile, Repository, Result, copy::SHARDS_AT_ONCE, storage::Hold};
+use super::{outline::Outline, pairs::STAMP};
+use crate::{BackupSize, Error, ErrorKind, Repository, Result, copy::SHARDS_AT_ONCE, storage::Hold};
 
 /// The prefix of the last line.
 pub(crate) const LAST_LINE: &str = "# end";
 /// The prefix of the cluster id. Early releases wrote no comments between the first line and the last.
-pub(crate) const CLUSTER: &str = "# cluster ";
+pub(super) const CLUSTER: &str = "# cluster ";
 /// The prefix of the id of the consistent snapshot from which the rows were read.
-const SNAPSHOT_ID: &str = "# cut ";
+pub(super) const SNAPSHOT_ID: &str = "# cut ";
 /// The prefix of the [`Metadata`], as JSON.
 pub(crate) const METADATA: &str = "# metadata ";
 /// Marks a backup of an early release whose cluster exported no TTLs.
@@ -41,29 +35,29 @@ const UNTIMED: &str = "# without lifetimes";
 /// Marks a backup of an early release whose cluster had users, but did not export them.
 const PROTECTED: &str = "# protected";
 /// The prefix of the number of etcd rows in the file's range. These rows sort after all others.
-const ETCD_ROWS: &str = "# etcd rows ";
+pub(super) const ETCD_ROWS: &str = "# etcd rows ";
 /// Marks a backup that omits the range which its cluster has reserved for the etcd layer.
-const WITHOUT_ETCD: &str = "# without etcd";
+pub(super) const WITHOUT_ETCD: &str = "# without etcd";
 
 /// The first line of each file of an increment.
 pub const INCREMENT: &str = "# matrixkv increment";
 /// The prefix of a [`Link`], as JSON.
 pub(crate) const SINCE: &str = "# since ";
 /// The prefix of the number of keys in the range of an increment's file, including unchanged keys.
-const KEYS: &str = "# keys ";
+pub(super) const KEYS: &str = "# keys ";
 
 const EXTENSION: &str = ".rows";
-pub(crate) const EXTENSION_OF_INCREMENT: &str = ".changes";
+pub(super) const EXTENSION_OF_INCREMENT: &str = ".changes";
 /// The file that is locked while a backup is written into its directory.
 pub const LOCK: &str = "lock";
 
 /// Returns the temporary name of a file that is being written. Slot 0 is for the next file, and the other slots are for
 /// shards that are [copied ahead](crate::copy).
-fn unfinished(slot: usize) -> String {
+pub(super) fn unfinished(slot: usize) -> String {
     if slot == 0 { "unfinished".into() } else { format!("unfinished-{slot}") }
 }
 
-fn is_unfinished(name: &str) -> bool {
+pub(super) fn is_unfinished(name: &str) -> bool {
     (0..=SHARDS_AT_ONCE).any(|slot| name == unfinished(slot))
 }
 
@@ -139,7 +133,7 @@ fn extension_of(name: &str) -> Option<&'static str> {
     [EXTENSION, EXTENSION_OF_INCREMENT].into_iter().find(fits)
 }
 
-pub(crate) fn corrupt_file(path: &Path) -> Error {
+pub(super) fn corrupt_file(path: &Path) -> Error {
     Error::corrupt(format_args!("{} is damaged, or does not follow the file before it", path.display()))
 }
 
@@ -174,7 +168,7 @@ impl Backup {
     }
 
     /// Opens the complete backup in `dir` without its bases. An error names the corrupt or missing file.
-    pub(crate) fn open_alone(repository: &Repository, dir: &Path) -> Result<Backup> {
+    pub(super) fn open_alone(repository: &Repository, dir: &Path) -> Result<Backup> {
         Backup::open_whole(repository, dir, |backup| {
             let since = backup.since.as_ref().map_or_else(String::new, |link| format!(" --since {}", link.folder));
             format!("; or if the backup was interrupted, `ctl backup {}{since}` completes it", backup.dir.display())
@@ -183,7 +177,7 @@ impl Backup {
 
     /// Opens the base of an increment, like [`Self::open_alone`]. A base was complete once, so the error does not
     /// suggest resuming it.
-    pub(crate) fn open_link(repository: &Repository, dir: &Path) -> Result<Backup> {
+    pub(super) fn open_link(repository: &Repository, dir: &Path) -> Result<Backup> {
         Backup::open_whole(repository, dir, |_| String::new())
     }
 
@@ -368,17 +362,17 @@ impl Backup {
     }
 
     /// Records the snapshot of the next file. The backup stays consistent only if all files have the same snapshot.
-    fn add_snapshot_id(&mut self, snapshot_id: Option<&str>) {
+    pub(super) fn add_snapshot_id(&mut self, snapshot_id: Option<&str>) {
         self.snapshot_id = snapshot_id
             .filter(|_| self.files.is_empty() || self.snapshot_id.as_deref() == snapshot_id)
             .map(String::from);
     }
 
-    fn extension(&self) -> &'static str {
+    pub(super) fn extension(&self) -> &'static str {
         if self.since.is_some() { EXTENSION_OF_INCREMENT } else { EXTENSION }
     }
 
-    fn next_path(&self, extension: &str) -> PathBuf {
+    pub(super) fn next_path(&self, extension: &str) -> PathBuf {
         self.dir.join(format!("{:06}{extension}", self.files.len() + 1))
     }
 
@@ -414,143 +408,13 @@ impl Backup {
     }
 }
 
-/// Writes the rows of one shard into a temporary file, which gets its final name in [`Self::finish`].
-pub(crate) struct Writer {
-    file: Box<dyn NewFile>,
-    /// The temporary name of the file.
-    name: String,
-    length: u64,
-    sum: crc32fast::Hasher,
-    /// The number of rows in the file, and of keys in its range. The two differ in an increment.
-    rows: usize,
-    keys: usize,
-    etcd_rows: usize,
-    /// Whether the writer has seen the row that reserves the range of the etcd layer.
-    is_in_etcd_rows: bool,
-    cluster: u64,
-    snapshot_id: Option<String>,
-    stamp: Option<u64>,
-    /// The escaped start of the file's range.
-    start: String,
-    /// The escaped end of the file's range.
-    pub end: String,
-}
-
-impl Writer {
-    /// Starts the next file of `backup`, for the keys of `cluster` up to `end`.
-    pub fn new(backup: &Backup, cluster: u64, snapshot_id: Option<&str>, end: &str) -> Result<Self> {
-        Writer::in_slot(0, backup, cluster, snapshot_id, end)
-    }
-
-    /// Starts a file like [`Self::new`], under the temporary name for `slot`.
-    pub fn in_slot(slot: usize, backup: &Backup, cluster: u64, snapshot_id: Option<&str>, end: &str) -> Result<Self> {
-        let name = unfinished(slot);
-        let file = backup.repository.create_text(&backup.dir.join(&name), &backup.next_path(backup.extension()))?;
-        let sum = crc32fast::Hasher::new();
-        let mut writer = Writer {
-            file,
-            name,
-            length: 0,
-            sum,
-            rows: 0,
-            keys: 0,
-            etcd_rows: 0,
-            is_in_etcd_rows: false,
-            cluster,
-            snapshot_id: snapshot_id.map(String::from),
-            stamp: None,
-            start: backup.end.clone(),
-            end: end.into(),
-        };
-        let kind = if backup.since.is_some() { format!("{INCREMENT}\n") } else { String::new() };
-        writer.write(&format!("{kind}{FILE_HEADER_LINE}\t{}\t{end}\n{CLUSTER}{cluster}\n", backup.end))?;
-        if let Some(link) = &backup.since {
-            writer.write(&format!("{SINCE}{}\n", serde_json::to_string(link).expect("a link is JSON")))?;
-        }
-        if let Some(snapshot_id) = snapshot_id {
-            writer.write(&format!("{SNAPSHOT_ID}{snapshot_id}\n"))?;
-        }
-        Ok(writer)
-    }
-
-    fn write(&mut self, text: &str) -> Result<()> {
-        self.sum.update(text.as_bytes());
-        self.file.append(text.as_bytes())?;
-        self.length += text.len() as u64;
-        Ok(())
-    }
-
-    /// Writes the shard's stamp. The stamp must precede the rows, so that `ctl load` can read the file on its own.
-    pub fn add_stamp(&mut self, stamp: u64) -> Result<()> {
-        assert!(self.keys == 0 && self.stamp.is_none(), "a stamp follows rows or another stamp");
-        self.stamp = Some(stamp);
-        self.write(&stamp_line(self.stamp))
-    }
-
-    /// Appends the `lines` for a page that covers `keys` keys.
-    pub fn add(&mut self, lines: &str, keys: usize) -> Result<()> {
-        self.rows += lines.lines().filter(|line| !line.starts_with('#')).count();
-        self.keys += keys;
-        self.write(lines)
-    }
-
-    /// Counts the rows of the etcd layer among the `lines` of an exported page.
-    pub fn count_etcd_rows(&mut self, lines: &str) {
-        let first = format!("{}\t{}", escape(RESERVED_RANGE_START), escape(RESERVED_RANGE_MARKER_VALUE));
-        for line in lines.split_terminator('\n') {
-            self.is_in_etcd_rows |= line == first;
-            self.etcd_rows += usize::from(self.is_in_etcd_rows);
-        }
-    }
-
-    /// Makes the file durable under its final name, and adds it to `backup`. The caller passes `metadata` for the last
-    /// file.
-    pub fn finish(mut self, backup: &mut Backup, metadata: Option<Metadata>) -> Result<()> {
-        assert!(self.start == backup.end, "a file does not begin where the backup ends");
-        if backup.etcd_rows > 0 {
-            // An earlier file has the row that reserves the etcd range, so all keys of this file belong to that range.
-            self.etcd_rows = self.keys;
-        }
-        let json = metadata.as_ref().map(|metadata| serde_json::to_string(metadata).expect("the metadata are JSON"));
-        let comments = [
-            backup.since.is_some().then(|| format!("{KEYS}{}\n", self.keys)),
-            (self.etcd_rows > 0).then(|| format!("{ETCD_ROWS}{}\n", self.etcd_rows)),
-            backup.lacks_etcd_rows.then(|| format!("{WITHOUT_ETCD}\n")),
-            json.map(|json| format!("{METADATA}{json}\n")),
-        ];
-        self.write(&comments.into_iter().flatten().collect::<String>())?;
-        self.write(&format!("{LAST_LINE} {} {:08x}\n", self.rows, self.sum.clone().finalize()))?;
-        if self.end.is_empty() {
-            // Remove unused temporary files before the last file gets its name, because no command resumes a complete
-            // backup.
-            for name in backup.repository.names(&backup.dir)? {
-                if is_unfinished(&name) && name != self.name {
-                    backup.repository.remove(&backup.dir.join(name))?;
-                }
-            }
-        }
-        let path = backup.next_path(backup.extension());
-        self.file.finish(&path)?;
-        backup.metadata = metadata;
-        backup.add_snapshot_id(self.snapshot_id.as_deref());
-        backup.stamp = backup.stamp.max(self.stamp);
-        backup.files.push(path);
-        backup.rows += self.keys;
-        backup.etcd_rows += self.etcd_rows;
-        backup.bytes += self.length;
-        backup.cluster = Some(self.cluster);
-        backup.starts.push(std::mem::replace(&mut backup.end, self.end));
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "the test damages real files")]
 mod tests {
     use std::fs;
 
     use super::*;
-    use crate::{Formats, storage::temporary_repository};
+    use crate::{Formats, files::writer::Writer, storage::temporary_repository};
 
     #[test]
     fn a_damaged_file_is_reported() {
@@ -563,7 +427,7 @@ mod tests {
             writer.add("h\t1\n# ttl 70ms\ni\t# end\n", 2).unwrap();
             assert_eq!(Backup::begun(&repository, dir).unwrap().shards(), number, "it is not complete yet");
             if end.is_empty() {
-                writer.write(&format!("{PROTECTED}\n")).unwrap();
+                writer.add(&format!("{PROTECTED}\n"), 0).unwrap();
             }
             writer.finish(&mut backup, None).unwrap();
         }
