@@ -119,8 +119,9 @@ impl Connection {
         let response = connection.request("GET", probe_path, b"").await.map_err(|error| match error {
             RequestError::NotSent(message) | RequestError::Lost(message) => RequestError::NotSent(message),
         })?;
-        // nginx, Apache and Go's server all send a plain-text 400 when they get a plain request on a TLS port.
-        if response.status == 400 {
+        // nginx, Apache and Go's server all send a plain-text 400 when they get a plain request on a TLS port. An
+        // S3 server may refuse the unsigned probe with that status too, but its XML shows that it has read the request.
+        if response.status == 400 && !String::from_utf8_lossy(&response.body).contains("<Error") {
             let message = "answers a plain request with status 400, so it probably expects TLS";
             return Err(RequestError::NotSent(format!("{address}: {message}")));
         }

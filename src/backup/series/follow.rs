@@ -13,10 +13,15 @@ use std::{
 
 use matrixkv_base::{mutex::lock, probe::probe, types::Instant};
 use matrixkv_client::denials::AuthFailureTracker;
-use matrixkv_env::{Backoff, Platform, Signal};
+use matrixkv_env::{Platform, Signal};
 use tokio::sync::oneshot;
 
-use super::{full::prune_or_warn, lead::Candidate, leader::Leader, run::Run};
+use super::{
+    full::prune_or_warn,
+    lead::{Candidate, Role},
+    leader::Leader,
+    run::Run,
+};
 use crate::{Context, Error, ErrorKind, Pace, Result, storage::is_remote};
 
 /// The interval between two points.
@@ -25,13 +30,10 @@ pub const POINT_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// The command exits when its attempts have failed for this long. A failover or a restart of the cluster takes less.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The command exits when one step has taken this long, as on a volume that hangs. A request to S3 with all its retries
-/// takes less.
+/// The command exits when one step has taken this long, as on a volume that hangs.
 const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 /// The interval at which a standby lists the queue in an object store, where each listing is a paid request.
 const REMOTE_STANDBY_INTERVAL: Duration = Duration::from_secs(4);
-/// The longest interval at which the leader checks that no other command leads.
-const LEAD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// After a stop request, a last point that fails is retried for the first time, and the command ends within the second.
 const LAST_POINT_RETRIES: Duration = Duration::from_secs(4);
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -117,9 +119,14 @@ impl Watchdog {
         *lock(&self.fed_at) = self.env.now();
     }
 
+    /// Returns the time at which the current step began.
+    fn fed_at(&self) -> Instant {
+        *lock(&self.fed_at)
+    }
+
     async fn expired(&self) {
         loop {
-            let deadline = *lock(&self.fed_at) + HANG_TIMEOUT;
+            let deadline = self.fed_at() + HANG_TIMEOUT;
             let remaining = deadline.since(self.env.now());
             if remaining.is_zero() {
                 return;
@@ -136,12 +143,13 @@ pub(super) struct FailureStreak {
 }
 
 impl FailureStreak {
-    /// Records a failure, and returns it as the command's error if the command must exit.
-    pub fn add(&mut self, error: &Error, now: Instant) -> Result<()> {
+    /// Records the failure of a step that `began` earlier, and returns it as the command's error if the command must
+    /// exit. The time of the step counts, because the S3 client has spent it on retries of its own.
+    pub fn add(&mut self, error: &Error, began: Instant, now: Instant) -> Result<()> {
         if error.kind() == ErrorKind::CredentialsRefused {
             return Err(error.clone());
         }
-        let lasted = now.since(*self.since.get_or_insert(now));
+        let lasted = now.since(*self.since.get_or_insert(began));
         if lasted >= FAILURE_TIMEOUT {
             probe!(Backups, "a continuous backup gives up");
             let seconds = lasted.as_secs();
@@ -196,15 +204,19 @@ impl Service {
         let mut has_waited = false;
         loop {
             self.watchdog.feed();
-            self.candidate.take_if(|candidate| candidate.is_evicted());
             let candidate = match &mut self.candidate {
                 Some(candidate) => candidate,
                 none => none.insert(Candidate::join(context, root)?),
             };
-            match candidate.leads() {
-                Ok(true) => break,
-                Ok(false) => failures = FailureStreak::default(),
-                Err(error) if has_waited => failures.add(&error, context.env.now())?,
+            match candidate.role() {
+                Ok(Role::Leader) => break,
+                Ok(Role::Standby) => failures = FailureStreak::default(),
+                Ok(Role::Evicted) => {
+                    self.candidate = None;
+                    let error = Error::new(ErrorKind::Storage, "its file in the folder `following` keeps vanishing");
+                    failures.add(&error, self.watchdog.fed_at(), context.env.now())?;
+                }
+                Err(error) if has_waited => failures.add(&error, self.watchdog.fed_at(), context.env.now())?,
                 Err(error) => return Err(error),
             }
             if !std::mem::replace(&mut has_waited, true) {
@@ -227,21 +239,12 @@ impl Service {
         let mut has_made_room = false;
         let mut denials = AuthFailureTracker::default();
         let mut failures = FailureStreak::default();
-        // Two commands that start together may both have found no other, so the first checks come sooner.
-        let mut lead_checks = Backoff::new(POINT_INTERVAL, LEAD_CHECK_INTERVAL);
-        let mut check_lead_at = env.now() + lead_checks.next_delay();
         loop {
             let (leader, candidate) = self.leader.as_mut().zip(self.candidate.as_mut()).expect("the command leads");
             self.watchdog.feed();
             let began = env.now();
-            if began >= check_lead_at {
-                if candidate.leads() == Ok(false) {
-                    return Ok(());
-                }
-                check_lead_at = began + lead_checks.next_delay();
-            }
             leader.poll_full_backup()?;
-            if candidate.is_evicted() || leader.has_lost_files() {
+            if candidate.is_deposed() || leader.has_lost_files() {
                 return Ok(());
             }
             let Err(error) = leader.record_point().await else {
@@ -263,7 +266,7 @@ impl Service {
             if failures.since.is_none() {
                 context.warn(format_args!("no point is made for now: {error}"));
             }
-            failures.add(&error, env.now())?;
+            failures.add(&error, self.watchdog.fed_at(), env.now())?;
             if error.kind() == ErrorKind::StorageFull && !std::mem::replace(&mut has_made_room, true) {
                 self.make_room().await;
             }

@@ -329,7 +329,7 @@ impl Leader {
     fn on_full_backup_failed(&mut self, error: &Error) -> Result<()> {
         let now = self.context.env.now();
         if !self.is_restorable() {
-            self.full_failures.add(error, now)?;
+            self.full_failures.add(error, now, now)?;
         }
         let pause = self.full_backoff.next_delay();
         self.next_full_at = now + pause;

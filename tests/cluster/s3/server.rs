@@ -180,7 +180,7 @@ fn serve_connection(stream: impl Read + Write, bucket: &Mutex<Bucket>) -> io::Re
     while let Some(request) = read_request(&mut stream) {
         // Before it sends a session token, `ctl` checks with this unsigned request that the port does not expect TLS.
         if request.key == "/" {
-            stream.get_mut().write_all(b"HTTP/1.1 403 X\r\ncontent-length: 0\r\n\r\n")?;
+            stream.get_mut().write_all(b"HTTP/1.1 400 X\r\ncontent-length: 8\r\n\r\n<Error/>")?;
             continue;
         }
         let mut locked = bucket.lock().unwrap();

@@ -29,6 +29,8 @@ pub struct Conditions {
     pub full_page_time: Duration,
     /// The probability that a request fails after all of its retries. A failed write may have taken effect.
     pub failure_chance: f64,
+    /// The time for which a request blocks before it fails, as the retries of the S3 client do.
+    pub retry_time: Duration,
     /// The number of files with content that fit.
     pub files_max: Option<usize>,
     /// Requests with older credentials are refused.
@@ -177,6 +179,8 @@ impl SimStorage {
         if volume.rng.chance(0.3) {
             let _lost_response = effect(&mut volume);
         }
+        drop(volume);
+        self.wait(|volume| volume.conditions.retry_time)?;
         Err(Error::new(ErrorKind::Storage, format_args!("the simulated storage throttles {}", path.display())))
     }
 }

@@ -79,6 +79,7 @@ pub async fn check_lasting_problem(world: World, problem: LastingProblem, mut rn
                     }
                     LastingProblem::StorageDown => {
                         conditions.failure_chance = 1.0;
+                        conditions.retry_time = Duration::from_secs(if is_remote { 60 } else { 0 });
                         Duration::from_secs(90)
                     }
                     _ => {
