@@ -23,7 +23,6 @@ use std::{
 
 use matrixkv_base::{
     config::SecurityConfig,
-    planted,
     probe::probe,
     types::{KeyRange, Role, User},
     wire::Op,
@@ -173,7 +172,6 @@ impl AccessControl {
 
     /// Returns the caller that every client counts as, unless this node knows that its cluster is open.
     pub(crate) fn refused_client(&self) -> Option<Caller> {
-        planted!(ServeBeforeRestore, return None);
         if self.is_cluster_open.load(Ordering::Acquire) {
             return None;
         }

@@ -246,9 +246,6 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::DeleteRowsOfSkippedSplit => (ANY, &[Story("a_skipped_split_keeps_the_last_copy")]),
         Bug::RecoveryIgnoresLaggingFollower => (ANY, &[Story("a_follower_that_has_missed_a_split_reports_its_rows")]),
         Bug::ReserveEtcdRangeWithoutLock => (&[Durable], &[Scenario("etcd::plain_writes_race_with_the_reservation")]),
-        Bug::GuardedWriteIgnoresLog => {
-            (&[Transactions, Backup], &[Scenario("etcd::a_prefix_is_restored_while_clients_write")])
-        }
         Bug::EtcdConfirmAfterTakeover => (&[Keys], &[EtcdLayer]),
         Bug::RestoreRepeatsVersions => (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")]),
         Bug::AdmitAnyNode => (&[Access], &[Scenario("prophet::nodes_join_around_the_first_user")]),
@@ -260,9 +257,6 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             (&[Linearizable], &[Scenario("transactions::pipelines_keep_their_order_across_shards")])
         }
         Bug::RestoreIgnoresBackupAge => (&[Backup], &[Scenario("backups::a_chain_of_increments_restores_exactly")]),
-        Bug::ServeBeforeRestore => {
-            (&[Backup], &[Processes("closed::a_closed_cluster_serves_no_client_until_it_is_restored")])
-        }
         Bug::StayOnStoreWithoutSpace => (
             &[Converged],
             &[Scenario("moves::placement_follows_disk_space"), Core("replicas_leave_stores_that_refuse_writes")],

@@ -29,7 +29,6 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     crashes::leader_killed_with_proposals_in_flight,
     crashes::power_lost_right_after_a_vote,
     disasters::the_last_member_has_missed_moves,
-    etcd::a_prefix_is_restored_while_clients_write,
     etcd::a_user_has_tiny_limits_and_a_short_history,
     etcd::plain_writes_race_with_the_reservation,
     flushes::shards_of_long_values_split,

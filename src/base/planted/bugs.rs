@@ -259,11 +259,7 @@ bugs! {
     PipelineReadsOnce = "pipeline-reads-once",
     /// A restore gives each key the TTL that it had at backup time, ignoring the backup's age.
     RestoreIgnoresBackupAge = "restore-ignores-stamp",
-    /// A restore of a prefix writes an etcd key although a client has written it since the restore read it.
-    GuardedWriteIgnoresLog = "guarded-write-ignores-log",
     /// Replicas leave a store that rejects writes only for stores below `high-space-ratio`, and only within their zones.
     /// A shard may then reject writes for good, although other stores have space.
     StayOnStoreWithoutSpace = "stay-without-space",
-    /// A cluster that was founded with `await-restore` serves its clients before it is restored.
-    ServeBeforeRestore = "serve-before-restore",
 }

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use matrixkv_base::{planted, probe::probe, types::KeyRange};
+use matrixkv_base::{probe::probe, types::KeyRange};
 
 use crate::{
     format::{
@@ -32,7 +32,6 @@ pub(super) async fn run(
 ) -> Result<Vec<Bytes>, Error> {
     assert!(!draft.has_completed_revisions(), "the log lacks the events of uncommitted revisions");
     let changed = changed_keys(draft, write).await?;
-    planted!(GuardedWriteIgnoresLog, let changed = BTreeSet::<Bytes>::new());
     let mut unchanged = TxnRequest::default();
     let mut skipped = Vec::new();
     for request in &write.txn.success {
