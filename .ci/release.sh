@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs two archives: what a machine needs to run a node (a static binary, a configuration for one node, a unit for systemd), and
+# Packs two archives: what a machine needs to run a node (a static binary, a configuration for one node, units for systemd), and
 # the simulator, with the guide for testing other stores. They are in target/dist, with their checksums and the files for
 # debuggers. The same commit gives the same archives. Needs binutils.
 #   SKIP_BUILD=1   take the static binary that is there
@@ -30,7 +30,7 @@ profile=${CARGO_PROFILE:-dist}
 . .ci/static.sh
 begin matrixkv
 "$static" config default | sed 's|^dir-data = .*|dir-data = "/var/lib/matrixkv"|' >"$dist/$name/matrixkv.toml"
-cp cfg/matrixkv.service "$dist/$name/"
+cp cfg/matrixkv.service cfg/matrixkv-backup.service "$dist/$name/"
 pack
 build_simulator
 begin matrixkv-sim

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Follows docs/deployment.md on three machines and a workstation, which are namespaces without a route to any other network. The files,
 # the commands, the addresses and the firewall come from the page. Functions stand in for scp and systemctl; systemd itself only
-# verifies the unit. Needs the release binary and root. Exit status 77: namespaces or a program are missing.
+# verifies the units. Needs the release binary and root. Exit status 77: namespaces or a program are missing.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 if [ "${1:-}" != inside ]; then
-    for program in ip ss nft nsenter setpriv useradd curl jq redis-cli systemd-analyze; do
+    for program in ip ss nft nsenter setpriv useradd curl jq redis-cli systemd-analyze age-keygen; do
         command -v $program >/dev/null || { echo "skipped: there is no $program" && exit 77; }
     done
     # All processes of a pid namespace end with its first one.
@@ -27,6 +27,8 @@ fail() {
 }
 # shellcheck source=tests/support/within.sh
 . tests/support/within.sh
+# shellcheck source=tests/support/units.sh
+. tests/support/units.sh
 
 mapfile -t nodes < <(awk '/^\| node[0-9] \|/ { print $2 }' "$page")
 awk '/^\| node[0-9] \|/ { print $4, $2 }' "$page" >"$work/hosts"
@@ -49,12 +51,12 @@ on() {
 }
 is_asleep() { [ "$(cat "/proc/$1/comm")" = sleep ]; }
 
-# machine ADDRESS NODE: has its own users, programs, data and firewall. `matrixkv` is installed, and the unit is at hand.
+# machine ADDRESS NODE: has its own users, programs, data and firewall. `matrixkv` is installed, and the units are at hand.
 machine() {
     local home=$work/$2 pid
     mkdir -p "$home"/{etc/systemd/system,bin,var/lib}
     install "$work/workstation/matrixkv" "$home/bin/"
-    cp cfg/matrixkv.service "$home/"
+    cp cfg/*.service "$home/"
     cp "$work/hosts" "$home/etc/"
     echo 'root:x:0:0::/root:/bin/sh' >"$home/etc/passwd"
     echo 'root:x:0:' >"$home/etc/group"
@@ -80,31 +82,33 @@ END
 }
 while read -r address node; do machine "$address" "$node"; done <"$work/hosts"
 
-# scp -p FILE root@NODE:
+# scp -p FILE... root@NODE:
 scp() {
-    local target=${3#root@}
-    cp "$1" "$2" "$work/${target/://}"
+    local target=${!#}
+    target=${target#root@}
+    cp "${@:1:$#-1}" "$work/${target/://}"
 }
-setting() { sed -n "s/^$1=//p" /etc/systemd/system/matrixkv.service; }
 systemctl() {
-    local user command
-    case $* in
-        "enable --now matrixkv" | "start matrixkv")
-            systemd-analyze verify --recursive-errors=no /etc/systemd/system/matrixkv.service
-            user=$(setting User)
-            read -ra command <<<"$(setting ExecStart)"
-            install -d -o "$user" -m "$(setting StateDirectoryMode)" "/var/lib/$(setting StateDirectory)"
-            env -C / setpriv --reuid "$user" --regid "$(id -g "$user")" --clear-groups "${command[@]}" >>log 2>&1 </dev/null &
-            echo $! >service
+    local name=${!#} unit user as_user
+    unit=/etc/systemd/system/$name.service
+    case ${*:1:$#-1} in
+        "enable --now" | start)
+            systemd-analyze verify --recursive-errors=no "$unit"
+            user=$(unit_setting "$unit" User)
+            as_user=(setpriv --reuid "$user" --regid "$(id -g "$user")" --clear-groups)
+            install -d -o "$user" -m "$(unit_setting "$unit" StateDirectoryMode)" "/var/lib/$(unit_setting "$unit" StateDirectory)"
+            (run_unit "$unit" ExecStartPre "${as_user[@]}")
+            run_unit "$unit" ExecStart "${as_user[@]}" >>log 2>&1 </dev/null &
+            echo $! >"$name.pid"
             ;;
-        "stop matrixkv")
-            kill "$(cat service)"
-            timeout "$(setting TimeoutStopSec)" tail --pid="$(cat service)" -s 0.1 -f /dev/null
+        stop)
+            kill "$(cat "$name.pid")"
+            timeout "$(unit_setting "$unit" TimeoutStopSec)" tail --pid="$(cat "$name.pid")" -s 0.1 -f /dev/null
             ;;
         *) echo "this test does not know systemctl $*" && return 1 ;;
     esac
 }
-export -f setting systemctl
+export -f unit_setting run_unit systemctl
 
 # The processes in the terminals of the nodes. The page has them stopped before its next commands there.
 terminals=()
@@ -161,3 +165,15 @@ for node in "${nodes[@]}"; do
     [ "$status" = 401 ] || fail "$node answers a client without a token with $status"
 done
 say "the cluster of the page serves, survives the stop of a node, and refuses clients without TLS or a token"
+
+has_point() { [[ $(matrixkv ctl -o json status) == *'"last-point":'[0-9]* ]]; }
+within 60 "the backup makes points" has_point
+matrixkv ctl set app/last write
+on node0 bash -euo pipefail -c 'systemctl stop matrixkv-backup'
+! grep -rlI AGE-SECRET-KEY "${nodes[@]/#/$work/}" || fail "a node has the identity"
+cp -r "$work/node0/var/lib/matrixkv-backup/series" .
+restore=(matrixkv ctl restore series --at latest --prefix app/ --to-prefix restored/)
+! "${restore[@]}" || fail "a point opens without the identity"
+"${restore[@]}" --identity identity.txt || fail "the restore"
+[ "$(matrixkv ctl get restored/greeting), $(matrixkv ctl get restored/last)" = "hello again, write" ] || fail "the last point lacks a write"
+say "the workstation restores the last write from an encrypted point"
