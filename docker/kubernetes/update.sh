@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Replaces the pods of the StatefulSet that are older than its template, one at a time, so that every shard and Prophet
-# keep their majority. It keeps no state, so run it again after an interruption. It needs bash 3.2 and kubectl.
+# keep their majority. The pod of the backup comes last, and the script succeeds only when that pod makes points.
+# The script keeps no state, so run it again after an interruption. It needs bash 3.2 and kubectl.
 #
 # usage: update.sh [OPTIONS OF KUBECTL]      for example: update.sh -n NAMESPACE
 #   WAIT=SECONDS     how long to wait for the next step before failing (default 1800)
@@ -54,15 +55,18 @@ observe() {
     done <<<"$(sort -r <<<"$pods")"
 }
 
-# can_stop POD ASKED_POD: has the exit status of `ctl status --can-stop`, and leaves its answer in `obstacle`.
-can_stop() {
+# ctl POD ARGUMENT...
+ctl() {
     if [ -z "$token" ]; then
-        obstacle=$(kube exec "$2" -c matrixkv -- matrixkv ctl status --can-stop "$1" 2>&1)
+        kube exec "$1" -c matrixkv -- matrixkv ctl "${@:2}"
     else
         # Arguments of `kubectl exec` would show in the audit log of the API server.
-        obstacle=$(kube exec -i "$2" -c matrixkv -- matrixkv ctl --token file:/dev/stdin status --can-stop "$1" 2>&1 <<<"$token")
+        kube exec -i "$1" -c matrixkv -- matrixkv ctl --token file:/dev/stdin "${@:2}" <<<"$token"
     fi
 }
+
+# can_stop POD ASKED_POD: has the exit status of `ctl status --can-stop`, and leaves its answer in `obstacle`.
+can_stop() { obstacle=$(ctl "$2" status --can-stop "$1" 2>&1); }
 
 # The disruption budget already counts a pod that is not ready, and would refuse to evict one of two such pods.
 delete() {
@@ -78,6 +82,49 @@ evict() {
         return 1
     fi
     echo "replacing $1"
+}
+
+# The last point that `ctl status` has shown since the backup's pod is up to date, and the number of different ones.
+newest_point="" points_seen=0
+
+# Replaces the pod of the backup if it is outdated, and exits when it makes points. Otherwise it returns as `advance` does.
+advance_backup() {
+    local fields set_generation set_observed set_revision pod_revision deleted waiting status point
+    fields='{.metadata.generation}|{.status.observedGeneration}|{.status.updateRevision}'
+    fields=$(kube get statefulset matrixkv-backup --ignore-not-found -o "jsonpath=$fields") ||
+        fail "cannot read the StatefulSet matrixkv-backup"
+    if [ -z "$fields" ]; then
+        echo "all $replicas pods are up to date and ready; no backup is checked, since there is no StatefulSet matrixkv-backup"
+        exit 0
+    fi
+    IFS='|' read -r set_generation set_observed set_revision <<<"$fields"
+    fields='{.metadata.labels.controller-revision-hash}|{.metadata.deletionTimestamp}|{.status.containerStatuses[0].state.waiting.message}'
+    fields=$(kube get pod matrixkv-backup-0 --ignore-not-found -o "jsonpath=$fields") || fail "cannot read the pod matrixkv-backup-0"
+    IFS='|' read -r pod_revision deleted waiting <<<"$fields"
+
+    if [ "$set_generation" != "$set_observed" ]; then
+        obstacle="the controller has not seen the latest change of the StatefulSet matrixkv-backup"
+    elif [ -z "$pod_revision" ] || [ -n "$deleted" ]; then
+        obstacle="the backup makes no points: matrixkv-backup-0 is missing or terminating"
+    elif [ "$pod_revision" != "$set_revision" ]; then
+        kube delete pod matrixkv-backup-0 --wait=false --ignore-not-found >/dev/null || fail "cannot delete matrixkv-backup-0"
+        echo "replacing matrixkv-backup-0"
+        newest_point="" points_seen=0
+        return
+    else
+        # `ctl status` also fails for problems that do not concern the backup.
+        status=$(ctl "${ready[0]}" -o json status 2>&1) || true
+        point=$(sed -n 's/.*"last-point":\([0-9][0-9]*\).*/\1/p' <<<"$status")
+        if [ -n "$point" ] && [ "$point" != "$newest_point" ]; then newest_point=$point points_seen=$((points_seen + 1)); fi
+        # One new point proves nothing, since it may be the last one of an earlier pod.
+        if [ $points_seen -ge 3 ]; then
+            echo "all $replicas pods are up to date and ready, and the backup makes points"
+            exit 0
+        fi
+        obstacle="the backup in matrixkv-backup-0 has shown no new points${waiting:+: $waiting}"
+        [[ $status == *'"healthy"'* ]] || obstacle="the points of the backup cannot be checked: $status"
+    fi
+    return 1
 }
 
 # Replaces one pod, or exits if none is left. Otherwise it returns 1, and `obstacle` has the reason.
@@ -105,8 +152,8 @@ advance() {
     elif [ ${#ready[@]} -ne "$replicas" ]; then
         obstacle="there are ${#ready[@]} pods instead of $replicas"
     elif [ ${#old_ready[@]} -eq 0 ]; then
-        echo "all $replicas pods are up to date and ready"
-        exit 0
+        advance_backup
+        return
     elif can_stop "${old_ready[0]}" "${old_ready[0]}" && evict "${old_ready[0]}"; then
         return
     fi

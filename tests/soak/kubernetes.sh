@@ -11,7 +11,7 @@ cd "$(dirname "$0")/../.."
 
 if [ "${1:-}" != inside ]; then
     skip() { echo "skipped: $*" && exit 77; }
-    for program in ip tc nsenter openssl python3; do command -v $program >/dev/null || skip "there is no $program"; done
+    for program in ip tc nsenter openssl python3 age-keygen; do command -v $program >/dev/null || skip "there is no $program"; done
     # All processes of a pid namespace end with its first one.
     isolated=(unshare --net --mount --pid --fork --kill-child --mount-proc)
     "${isolated[@]}" true || skip "this user may make no namespaces"

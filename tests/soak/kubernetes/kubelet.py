@@ -22,11 +22,15 @@ from typing import Any
 
 NAMESPACE = "shop"
 PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
+SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
+BACKUP_POD = "matrixkv-backup-0"
 ZONE_LABEL = "topology.kubernetes.io/zone"
 WORK = Path.cwd()
 POLL_SECONDS = 0.3
 # Other pods resolve a name to its old address for this long. The readiness probe runs more than once meanwhile.
 NAME_DELAY_SECONDS = 8
+# The pause before the backup's container starts again.
+RESTART_SECONDS = 2
 # The link to a pod that has lost its volume, so that a refill takes longer than the next pod's shutdown.
 REFILL_RATE = "3mbit"
 # Some of the variables that every pod gets for the services `kubernetes` and `matrixkv`.
@@ -87,6 +91,14 @@ def api(method: str, path: str, body: object = None, allowed: tuple[int, ...] = 
     return answer
 
 
+def read_secret(name: str) -> dict[str, bytes]:
+    return {key: base64.b64decode(content) for key, content in api("GET", f"{SECRETS}/{name}")["data"].items()}
+
+
+def expand(text: str, variables: dict[str, str]) -> str:
+    return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
+
+
 class Pod:
     """One pod, from its binding to its removal. A thread runs `live`."""
 
@@ -116,10 +128,13 @@ class Pod:
         known = dict(word.split("=", 1) for word in (WORK / "image.env").read_text().split())
         known |= SERVICE_VARIABLES | {"PATH": "/usr/local/bin"}
         for variable in self.container["env"]:
-            if "valueFrom" in variable:
-                value = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            source = variable.get("valueFrom", {})
+            if "fieldRef" in source:
+                value = fields[source["fieldRef"]["fieldPath"]]
+            elif "secretKeyRef" in source:
+                value = read_secret(source["secretKeyRef"]["name"])[source["secretKeyRef"]["key"]].decode()
             else:
-                value = re.sub(r"\$\((\w+)\)", lambda found: known[found[1]], variable["value"])
+                value = expand(variable["value"], known)
             known[variable["name"]] = value
         return known
 
@@ -129,9 +144,8 @@ class Pod:
         if "secret" in volume:
             folder = self.folder / name
             folder.mkdir()
-            secret = api("GET", f"/api/v1/namespaces/{NAMESPACE}/secrets/{volume['secret']['secretName']}")
-            for file, content in secret["data"].items():
-                (folder / file).write_bytes(base64.b64decode(content))
+            for file, content in read_secret(volume["secret"]["secretName"]).items():
+                (folder / file).write_bytes(content)
                 (folder / file).chmod(volume["secret"]["defaultMode"])
                 os.chown(folder / file, 0, group)
             return folder
@@ -248,10 +262,19 @@ class Pod:
         if self.process.wait(deadline - time.monotonic()) != 0:
             violations.append(f"{self.name} did not shut down gracefully")
 
+    def start(self) -> subprocess.Popen[bytes]:
+        variables = self.variables()
+        command = [*self.enter, *(expand(word, variables) for word in self.container["command"])]
+        with (self.folder / "log").open("ab") as output:
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+
+    def remove(self) -> None:
+        (WORK / "running" / self.name).unlink()
+        run("ip", "link", "delete", self.link)
+        api("DELETE", f"{PODS}/{self.name}?gracePeriodSeconds=0")
+
     def live(self) -> None:
-        with (self.folder / "log").open("wb") as output:
-            command = [*self.enter, *self.container["command"]]
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        self.process = self.start()
         log(f"{self.name} starts on {self.machine} at {self.address}")
         self.report(False, False)
         self.supervise()
@@ -265,9 +288,21 @@ class Pod:
                 violations.append(f"{self.name} has exited by itself")
             self.report(False, False)
             self.deleted.wait()
-        (WORK / "running" / self.name).unlink()
-        run("ip", "link", "delete", self.link)
-        api("DELETE", f"{PODS}/{self.name}?gracePeriodSeconds=0")
+        self.remove()
+
+
+class BackupPod(Pod):
+    """The pod of the backup. It has no probes, and its command is restarted whenever it exits."""
+
+    def live(self) -> None:
+        self.process = self.start()
+        self.report(True, True)
+        while not self.deleted.wait(RESTART_SECONDS):
+            if not self.runs():
+                self.process = self.start()
+        self.process.terminate()
+        self.process.wait(self.spec["terminationGracePeriodSeconds"])
+        self.remove()
 
 
 class Kubelet:
@@ -278,6 +313,8 @@ class Kubelet:
         # The latest pod of each name, and the names in the order of their deletions.
         self.pods: dict[str, Pod] = {}
         self.deletions: list[str] = []
+        # The latest pod of the backup, which is in neither of those.
+        self.backup: Pod | None = None
         self.count = 0
         self.bindings: dict[str, str] = {}
         # The records of the headless service that are visible, and the time at which each address first had a record.
@@ -302,20 +339,37 @@ class Kubelet:
         api("POST", f"{PODS}/{name}/binding", {"metadata": {"name": name}, "target": {"kind": "Node", "name": machine["name"]}})
         self.bindings[name] = machine["name"]
 
+    def launch(self, kind: type[Pod], stored: Any) -> Pod:
+        self.count += 1
+        pod = kind(self, stored, self.count)
+        pod.create_sandbox()
+        pod.resolve(self.names)
+        spawn(pod.live)
+        return pod
+
+    def sync_backup(self, stored: Any) -> None:
+        """Runs the backup beside the first node, as soon as its secret exists."""
+        if "nodeName" not in stored["spec"]:
+            api("POST", f"{PODS}/{BACKUP_POD}/binding", {"metadata": {"name": BACKUP_POD}, "target": {"kind": "Node", "name": "machine0"}})
+        elif self.backup is None or self.backup.metadata["uid"] != stored["metadata"]["uid"]:
+            if "data" in api("GET", f"{SECRETS}/matrixkv-backup", allowed=(404,)):
+                self.backup = self.launch(BackupPod, stored)
+        elif "deletionTimestamp" in stored["metadata"]:
+            self.backup.deleted.set()
+
     def sync_pods(self) -> None:
         for stored in api("GET", PODS)["items"]:
             name = stored["metadata"]["name"]
+            if name == BACKUP_POD:
+                self.sync_backup(stored)
+                continue
             pod = self.pods.get(name)
             if "nodeName" not in stored["spec"]:
                 self.schedule(name)
                 continue
             if pod is None or pod.metadata["uid"] != stored["metadata"]["uid"]:
-                self.count += 1
-                pod = Pod(self, stored, self.count)
-                pod.create_sandbox()
-                pod.resolve(self.names)
+                pod = self.launch(Pod, stored)
                 self.pods[name] = pod
-                spawn(pod.live)
             if "deletionTimestamp" in stored["metadata"] and not pod.deleted.is_set():
                 log(f"{name} is deleted")
                 self.deletions.append(name)
@@ -337,8 +391,11 @@ class Kubelet:
         self.endpoints = endpoints
         if names != self.names:
             self.names = names
-            for pod in self.pods.values():
+            for pod in self.all_pods():
                 pod.resolve(names)
+
+    def all_pods(self) -> list[Pod]:
+        return [*self.pods.values(), *([self.backup] if self.backup else [])]
 
     def serve(self) -> None:
         while True:

@@ -1,7 +1,8 @@
 """Kubernetes starts, drains, updates and scales a cluster while clients write. kubernetes.sh runs this file.
 
 No acknowledged write is lost, and no shard loses its majority: whenever a pod has shut down, every shard must acknowledge a
-write before the pod's successor may start. No pod is ready before its peers can resolve its name.
+write before the pod's successor may start. No pod is ready before its peers can resolve its name. In the end an
+encrypted point of the backup has every acknowledged write.
 
 usage: story.py UPDATE_SCRIPT MANIFESTS
 """
@@ -22,7 +23,18 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from kubelet import NAMESPACE, WORK, Kubelet, Pod, api, fatal, log, spawn, violations
+from kubelet import (
+    BACKUP_POD,
+    NAMESPACE,
+    WORK,
+    Kubelet,
+    Pod,
+    api,
+    fatal,
+    log,
+    spawn,
+    violations,
+)
 
 # Each of these prefixes is a shard.
 SHARDS = "abcde"
@@ -124,11 +136,11 @@ class Clients:
         now = time.monotonic()
         until(f"every shard has a majority {when}", lambda: min(self.written_at.values()) > now, MAJORITY_TIMEOUT_SECONDS)
 
-    def check(self) -> None:
+    def check(self, prefix: str = "") -> None:
         connection = self.connect()
         for key, value in self.acknowledged.items():
-            status, found = self.request(connection, "GET", key)
-            assert (status, found) == (200, value), f"the acknowledged key {key} reads as {status} {found[:80]!r}"
+            status, found = self.request(connection, "GET", prefix + key)
+            assert (status, found) == (200, value), f"the acknowledged key {prefix}{key} reads as {status} {found[:80]!r}"
 
 
 class Story:
@@ -188,6 +200,35 @@ class Story:
             until("a large value is written", partial(self.clients.write, shard, 100_000))
         assert '"zone","b"' in self.ctl("stores", "-o", "json"), "the stores have no zones"
         assert "MATRIXKV_" not in (self.pod(0).folder / "log").read_text(), "a variable gets a warning"
+
+    def start_backup(self) -> None:
+        log("STEP: an update fails until the backup has its secret")
+        assert "the backup in matrixkv-backup-0 has shown no new points" in self.update(wait=4).finish(1)
+        Command("age-keygen", "-o", "identity.txt").finish()
+        recipient = Command("age-keygen", "-y", "identity.txt").finish().strip()
+        Command("image/usr/local/bin/matrixkv", "cert", "client", "backup", "--secret", "cluster.secret", "--dir", "backup").finish()
+        (WORK / "backup/token").write_text(json.loads(self.ctl("-o", "json", "user", "add", "backup", "--backup"))["token"])
+        kubectl("create", "secret", "generic", "matrixkv-backup", "--from-file=backup", f"--from-literal=recipients={recipient}").finish()
+        assert "the backup makes points" in self.update().finish()
+
+    def update_to_bad_backup(self) -> None:
+        log("STEP: an update fails if the new backup keeps exiting, and is undone")
+        kubectl("set", "env", "statefulset/matrixkv-backup", "BACKUPS=/etc/matrixkv/read-only").finish()
+        printed = self.update(wait=30).finish(1)
+        assert "has waited 30 s: the backup in matrixkv-backup-0 has shown no new points" in printed, printed
+        kubectl("rollout", "undo", "statefulset/matrixkv-backup").finish()
+        assert "the backup makes points" in self.update().finish()
+        self.expect_deletions()
+
+    def restore(self) -> None:
+        log("STEP: the latest point is restored, and only with the identity")
+        written = time.time() + 1
+        until("a point follows the last write", lambda: json.loads(self.ctl("-o", "json", "status"))["last-point"] > written)
+        restore = f"kubectl -n {NAMESPACE} exec -i {BACKUP_POD} -- matrixkv ctl --token {self.admin_token}"
+        restore += " restore /data/matrixkv/series --at latest --start a --end z --to-prefix restored/"
+        assert "--identity" in Command("sh", "-c", f"{restore} </dev/null").finish(1)
+        Command("sh", "-c", f"{restore} --identity /dev/stdin <identity.txt").finish()
+        self.clients.check("restored/")
 
     def drain(self) -> None:
         log("STEP: two machines are drained at once, and their pods come back with empty volumes")
@@ -266,6 +307,7 @@ class Story:
 
     def run(self) -> None:
         self.start()
+        self.start_backup()
         writers = [spawn(partial(self.clients.keep_writing, shard)) for shard in SHARDS]
         self.drain()
         self.refuse_updates()
@@ -274,12 +316,14 @@ class Story:
         # With the first variable the node exits. With the second it runs, and no peer can reach it.
         self.update_to_bad_template("MATRIXKV_SHUTDOWN_DELAY=soon")
         self.update_to_bad_template("MATRIXKV_BIND=127.0.0.1")
+        self.update_to_bad_backup()
         self.outage()
         self.scale()
         self.clients.done.set()
         for writer in writers:
             writer.join()
         self.clients.check()
+        self.restore()
         log(f"all {len(self.clients.acknowledged)} acknowledged writes are there; {self.clients.failed} others have failed")
 
 
@@ -290,7 +334,7 @@ def main() -> None:
         thread.join(0.5)
     failures = violations + fatal
     if failures:
-        for pod in list(story.kubelet.pods.values()):
+        for pod in story.kubelet.all_pods():
             print(f"--- {pod.name}", *(pod.folder / "log").read_text().splitlines()[-15:], sep="\n")
         sys.exit("\n".join(f"FAILED: {failure}" for failure in failures))
 
