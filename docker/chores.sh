@@ -1,17 +1,19 @@
 #!/usr/bin/env bash
 # The chores of docs/containers.md on docker/secure, beside a client that must see no error: a fourth node, a replaced
-# member, new tokens, a rolling restart. Then a drill in a copy, the loss of all nodes, and a restore of the latest point.
-# Exit status 77: no engine answers.
+# member, new tokens, a rolling restart. Then a drill in a copy, the loss of all nodes, and a restore of the latest point,
+# which is encrypted. Exit status 77: no engine answers, or age is missing.
 #   BIN=FILE   the program that the image wraps (default: target/release/matrixkv)
 set -euo pipefail
 cd "$(dirname "$0")/.."
-# shellcheck source=docker/single.sh
-. docker/single.sh
+command -v age-keygen >/dev/null || { echo "skipped: there is no age" && exit 77; }
 # shellcheck source=docker/secure/compose.sh
 . docker/secure/compose.sh
+# This file comes second, since both have a function `fail`.
+# shellcheck source=docker/single.sh
+. docker/single.sh
 bin=$(realpath "${BIN:-target/release/matrixkv}")
 export IMAGE=$prefix
-unset COMPOSE_PROJECT_NAME COMPOSE_PROFILES
+unset COMPOSE_PROJECT_NAME COMPOSE_PROFILES BACKUP_RECIPIENTS
 BINARY=$bin docker/build.sh >/dev/null || fail "the image"
 mkdir "$work/secure"
 cp docker/secure/*.{sh,yml} "$work/secure"
@@ -35,6 +37,11 @@ app() {
         --ca secrets/app/ca.crt "$@"
 }
 
+! ./setup.sh 2>"$work/refusal" || fail "the setup succeeds without recipients"
+grep -q BACKUP_RECIPIENTS "$work/refusal" || fail "the refusal does not name the variable: $(cat "$work/refusal")"
+[ ! -e secrets ] || fail "the setup has begun without recipients"
+for identity in first spare; do age-keygen -o "$work/$identity.txt" 2>/dev/null; done
+echo "BACKUP_RECIPIENTS=$(age-keygen -y "$work/first.txt"),$(age-keygen -y "$work/spare.txt")" >.env
 ./setup.sh || fail "the setup"
 ./secret.sh user app --write app/
 [ "$(stat -c %a secrets secrets/cluster.secret | paste -s -d ' ')" = "700 644" ] || fail "the modes of the secret"
@@ -103,8 +110,19 @@ before=$(compose ps -q node0 node2)
 echo 'services: { node3: { command: [--no-such-flag] } }' >broken.yml
 ! WAIT=5 COMPOSE_FILE=compose.yml:broken.yml ./restart.sh || fail "a node that cannot start was not noticed"
 [ "$(compose ps -q node0 node2)" = "$before" ] || fail "a second member was stopped"
-./restart.sh || fail "the rolling restart after a failed one"
 say "a rolling restart stops no second member"
+
+# notices_backup TEXT VARIABLE...: with these variables restart.sh restarts the nodes, and then fails with that text.
+notices_backup() {
+    ! env "${@:2}" ./restart.sh 2>"$work/refusal" || fail "a backup without points was not noticed with ${*:2}"
+    grep -q "THE BACKUP DOES NOT WORK: $1" "$work/refusal" || fail "another failure with ${*:2}: $(cat "$work/refusal")"
+}
+notices_backup "its container keeps exiting" BACKUP_RECIPIENTS=age1misspelt
+# No node listens in the backup's own container, and the command keeps trying for a minute.
+echo 'services: { backup: { environment: { MATRIXKV_NODES: localhost } } }' >cut-off.yml
+notices_backup "no new points" WAIT=45 COMPOSE_FILE=compose.yml:cut-off.yml
+./restart.sh || fail "the rolling restart after failed ones"
+say "a rolling restart fails if the backup exits, or runs without points"
 
 node0=$(docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$(compose ps -q node0)")
 curl -sf "http://$node0:9464/metrics" | grep '^matrixkv_peer_round_trip_seconds{peer="node3"}' || fail "the metrics"
@@ -131,8 +149,9 @@ say "all nodes keep their data through \`down\`, and through \`down -v\` in a co
 compose rm -sf node0 node2 node3 backup
 docker volume rm "$project"_node{0,2,3}
 ./setup.sh || fail "the setup after the loss of all volumes"
-must restore /data/matrixkv/nightly --at latest
+! ctl restore /data/matrixkv/nightly --at latest || fail "the backup opens without an identity"
+must restore /data/matrixkv/nightly --at latest --identity /dev/stdin <"$work/spare.txt"
 has_all_rows || fail "rows are missing"
 must user list
 [ -n "$(compose ps -q backup)" ] || fail "the backup does not run"
-say "the latest point is restored, with its users"
+say "the latest point is restored with an identity, and has the users"

@@ -1,4 +1,4 @@
-# A cluster with TLS, users and a continuous backup. `./setup.sh` starts it, and docs/containers.md has its chores.
+# A cluster with TLS, users and an encrypted continuous backup. `./setup.sh` starts it, and docs/containers.md has its chores.
 x-container: &container
   image: ${IMAGE:-matrixkv}
   pull_policy: never
@@ -40,13 +40,16 @@ x-client: &client
   AWS_ACCESS_KEY_ID:
   AWS_SECRET_ACCESS_KEY:
   AWS_SESSION_TOKEN:
+  AWS_ROLE_ARN:
   AWS_REGION:
   AWS_DEFAULT_REGION:
   AWS_ENDPOINT_URL_S3:
+  AWS_ENDPOINT_URL_STS:
   AWS_ENDPOINT_URL:
   AWS_ENDPOINT:
-  # A path in the container, such as /secrets/s3.crt for a file in secrets/admin and secrets/backup.
+  # Paths in the container, such as /secrets/s3.crt for a file in secrets/admin and secrets/backup.
   AWS_CA_BUNDLE:
+  AWS_WEB_IDENTITY_TOKEN_FILE:
 
 services:
   node0:
@@ -74,12 +77,26 @@ services:
 
   backup:
     <<: *container
+    # The command exits when it cannot make points, and a new start reads its credentials again.
     restart: always
+    stop_grace_period: 15s
     # So `down` and `stop` wait for its last point before they stop the members. A node with a profile cannot be listed.
     depends_on: [node0, node1, node2]
-    command: [ctl, backup, "${BACKUPS:-/data/matrixkv/nightly}", --follow, --keep, "${KEEP:-7}"]
-    # The backup does not get the cluster's secret, with which it could pose as a node.
-    environment: { <<: *client, MATRIXKV_CA: /secrets/ca.crt, MATRIXKV_CERT: /secrets/tls.crt, MATRIXKV_KEY: /secrets/tls.key }
+    command:
+      - ctl
+      - backup
+      - ${BACKUPS:-/data/matrixkv/nightly}
+      - --follow
+      - --keep=${KEEP:-7}
+      - --encrypt-to=${BACKUP_RECIPIENTS:?write BACKUP_RECIPIENTS=age1... into .env, with the public keys of age that encrypt the backups}
+    environment:
+      <<: *client
+      # The backup does not get the cluster's secret, with which it could pose as a node.
+      MATRIXKV_CA: /secrets/ca.crt
+      MATRIXKV_CERT: /secrets/tls.crt
+      MATRIXKV_KEY: /secrets/tls.key
+      # The command cannot decrypt its last point, so it keeps its position here.
+      XDG_STATE_HOME: /data/matrixkv/state
     volumes: ["backups:/data/matrixkv", "./secrets/backup:/secrets:ro"]
 
   # The administrator: `docker compose run --rm ctl status`.

@@ -1,18 +1,13 @@
 #!/usr/bin/env bash
 # Recreates the nodes of compose.yml one at a time, with the present image and settings, and then the backup. A
-# node stops only if the cluster can do without it, and the next one only after it has rejoined.
+# node stops only if the cluster can do without it, and the next one only after it has rejoined. The script succeeds only
+# when the new backup makes points.
 #   WAIT=SECONDS   how long to wait for each of these steps before failing (default 1800)
 set -euo pipefail
 cd "$(dirname "$0")"
 # shellcheck source=docker/secure/compose.sh
 . ./compose.sh
-
-fail() {
-    echo "restart.sh: $*" >&2
-    exit 1
-}
-timeout=${WAIT:-1800}
-case $timeout in *[!0-9]*) fail "WAIT is \"$timeout\", and must be a number of seconds" ;; esac
+check_settings
 
 # ask ARGUMENT...: has the exit status of `ctl`, and leaves its output in `answer`.
 ask() { answer=$(compose run --rm -T ctl "$@" 2>&1); }
@@ -54,5 +49,6 @@ while [ ${#nodes[@]} -gt 0 ]; do
     recreate "$node" || fail "$node has not started; run \`docker compose up -d $node\`, and then this script again"
     wait_until "$node has rejoined" ask --node "$node" health --ready --strict
 done
-if has_container backup; then recreate backup; fi
-echo "all nodes are restarted"
+recreate backup || fail "all nodes are restarted, but the backup has not started"
+await_backup
+echo "all nodes are restarted, and the backup makes points"

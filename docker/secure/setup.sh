@@ -2,10 +2,13 @@
 # Makes the secret, starts the nodes of compose.yml, gives tokens to the users `admin` and `backup`, and starts the
 # continuous backup. It keeps the secrets and the containers that are there, so it can be repeated. Only a cluster that
 # has lost its volumes gets new tokens for these two users, which a restore then leaves alone.
+#   BACKUP_RECIPIENTS=age1...   in .env: the public keys that encrypt the backups, separated by commas
+#   WAIT=SECONDS                how long to wait for the backup's points before failing (default 1800)
 set -euo pipefail
 cd "$(dirname "$0")"
 # shellcheck source=docker/secure/compose.sh
 . ./compose.sh
+check_settings
 
 # A new setup, or a copy of one that still exists, gets a project of its own. Otherwise `down -v` would delete the other's volumes.
 home=$(cat secrets/.home 2>/dev/null) || home=.
@@ -34,4 +37,5 @@ fi
 compose run --rm -T ctl settled --calm 0
 [[ $(compose run --rm -T ctl -o json user list) = *'"name":"backup"'* && -s secrets/backup/token ]] || ./secret.sh user backup --backup
 compose up -d --no-recreate
+await_backup
 compose run --rm -T ctl status
