@@ -37,13 +37,20 @@ for identity in first spare; do age-keygen -o "$work/$identity.txt" 2>/dev/null;
 echo "BACKUP_RECIPIENTS=$(age-keygen -y "$work/first.txt") $(age-keygen -y "$work/spare.txt")" >>"$work/matrixkv-backup.env"
 (run_unit "$unit" ExecStartPre) || fail "the unit does not start with recipients"
 # The number 100 belongs to no node.
-launch 100 run_unit "$unit" ExecStart
+start_backup() { launch 100 run_unit "$unit" ExecStart; }
+stop_backup() {
+    kill "${pids[100]}"
+    timeout "$(unit_setting "$unit" TimeoutStopSec)" tail --pid="${pids[100]}" -s 0.1 -f /dev/null || fail "systemd would kill the backup"
+    unset 'pids[100]'
+}
 has_point() { [[ $(ctl "$(http 0)" -o json status) == *'"last-point":'[0-9]* ]]; }
+start_backup
 within 60 "the backup makes points" has_point
+stop_backup
+start_backup
+within 30 "the restarted backup continues its series" grep -q 'goes on after the point' "$work/node100.log"
 ctl "$(http 0)" set app/greeting hello
-kill "${pids[100]}"
-timeout "$(unit_setting "$unit" TimeoutStopSec)" tail --pid="${pids[100]}" -s 0.1 -f /dev/null || fail "systemd would kill the backup"
-unset 'pids[100]'
+stop_backup
 compgen -G "$work/matrixkv-backup/state/matrixkv/*/position.json" >/dev/null || fail "the position is not in the unit's directory"
 
 ! ctl "$(http 0)" restore "$series" --at latest --prefix app/ --to-prefix plain/ || fail "a point opens without an identity"
