@@ -148,10 +148,11 @@ say "all nodes keep their data through \`down\`, and through \`down -v\` in a co
 ./secret.sh token admin
 compose rm -sf node0 node2 node3 backup
 docker volume rm "$project"_node{0,2,3}
+echo MATRIXKV_AWAIT_RESTORE=true >>.env
 ./setup.sh || fail "the setup after the loss of all volumes"
 ! ctl restore /data/matrixkv/nightly --at latest || fail "the backup opens without an identity"
 must restore /data/matrixkv/nightly --at latest --identity /dev/stdin <"$work/spare.txt"
 has_all_rows || fail "rows are missing"
 must user list
-[ -n "$(compose ps -q backup)" ] || fail "the backup does not run"
+within 120 "the backup goes on after the restore" has_point_after $((EPOCHSECONDS + 1))
 say "the latest point is restored with an identity, and has the users"

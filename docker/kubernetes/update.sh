@@ -120,6 +120,9 @@ advance_backup() {
         if [ $points_seen -ge 3 ]; then
             echo "all $replicas pods are up to date and ready, and the backup makes points"
             exit 0
+        elif [[ $status == *'"code":"closed"'* ]]; then
+            echo "all $replicas pods are up to date and ready; the cluster is closed, so the backup begins only after the restore"
+            exit 0
         fi
         obstacle="the backup in matrixkv-backup-0 has shown no new points${waiting:+: $waiting}"
         [[ $status == *'"healthy"'* ]] || obstacle="the points of the backup cannot be checked: $status"

@@ -23,16 +23,22 @@ A compose.yml of 0.1.7 needs rollback.yml; see docs/upgrades.md"
 
 # await_backup: returns when the container `backup` makes points that can be restored. It fails if the container keeps
 # exiting, or after `timeout` seconds. One new point proves nothing, since it may be the last one of an earlier container.
+# A cluster that awaits its restore refuses backups, and the container keeps trying until it is open.
 await_backup() {
-    local began=$SECONDS container restarts point newest=0 seen=0 why
+    local began=$SECONDS container restarts status point newest=0 seen=0 why
     echo "waiting until the backup makes points"
     container=$(compose ps -a -q backup)
     restarts=$(docker inspect -f '{{.RestartCount}}' "$container")
     while true; do
         # `ctl status` also fails for problems that do not concern the backup.
-        point=$(compose run --rm -T ctl -o json status 2>/dev/null | sed -n 's/.*"last-point":\([0-9][0-9]*\).*/\1/p') || true
+        status=$(compose run --rm -T ctl -o json status 2>/dev/null) || true
+        point=$(sed -n 's/.*"last-point":\([0-9][0-9]*\).*/\1/p' <<<"$status")
         if [ -n "$point" ] && [ "$point" != "$newest" ]; then newest=$point seen=$((seen + 1)); fi
         if [ $seen -ge 3 ]; then
+            echo "the backup makes points"
+            return
+        elif [[ $status == *'"code":"closed"'* ]]; then
+            echo "the cluster is closed, so the backup begins only after the restore"
             return
         elif [ "$(docker inspect -f '{{.RestartCount}}' "$container")" -ge $((restarts + 3)) ]; then
             why="its container keeps exiting"

@@ -51,4 +51,4 @@ while [ ${#nodes[@]} -gt 0 ]; do
 done
 recreate backup || fail "all nodes are restarted, but the backup has not started"
 await_backup
-echo "all nodes are restarted, and the backup makes points"
+echo "all nodes are restarted"
