@@ -59,14 +59,12 @@ spec:
             - { name: MATRIXKV_KEY, value: /etc/matrixkv/backup.key }
             # The command cannot decrypt its last point, so it keeps its position here.
             - { name: XDG_STATE_HOME, value: /data/matrixkv/state }
-            # A restore sorts the points of a backup there, since the container is read-only.
-            - { name: TMPDIR, value: /data/matrixkv }
           # AWS's variables, for backups in S3.
           envFrom:
             - secretRef: { name: matrixkv-s3, optional: true }
           resources:
             requests: { cpu: 100m, memory: 256Mi }
-            limits: { memory: 2Gi }
+            limits: { memory: 1Gi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -18,12 +18,13 @@ import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 NAMESPACE = "shop"
 PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
 SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
 BACKUP_POD = "matrixkv-backup-0"
+RESTORE_POD = "matrixkv-restore"
 ZONE_LABEL = "topology.kubernetes.io/zone"
 WORK = Path.cwd()
 POLL_SECONDS = 0.3
@@ -31,6 +32,7 @@ POLL_SECONDS = 0.3
 NAME_DELAY_SECONDS = 8
 # The pause before the backup's container starts again.
 RESTART_SECONDS = 2
+RESTORE_TIMEOUT_SECONDS = 300
 # The link to a pod that has lost its volume, so that a refill takes longer than the next pod's shutdown.
 REFILL_RATE = "3mbit"
 # Some of the variables that every pod gets for the services `kubernetes` and `matrixkv`.
@@ -124,7 +126,7 @@ class Pod:
 
     def variables(self) -> dict[str, str]:
         fields = {"metadata.name": self.name, "metadata.namespace": NAMESPACE}
-        fields[f"metadata.labels['{ZONE_LABEL}']"] = self.metadata["labels"].get(ZONE_LABEL, "")
+        fields[f"metadata.labels['{ZONE_LABEL}']"] = self.metadata.get("labels", {}).get(ZONE_LABEL, "")
         known = dict(word.split("=", 1) for word in (WORK / "image.env").read_text().split())
         known |= SERVICE_VARIABLES | {"PATH": "/usr/local/bin"}
         for variable in self.container["env"]:
@@ -188,7 +190,7 @@ class Pod:
 
     def resolve(self, names: dict[str, str]) -> None:
         """Replaces the pod's hosts file. The pod's own name is never late, so it cannot tell when its peers know it."""
-        own = f"{self.name}.{self.spec['subdomain']}.{NAMESPACE}.svc"
+        own = f"{self.name}.{self.spec.get('subdomain', 'pod')}.{NAMESPACE}.svc"
         names = names | {own: self.address, "localhost": "127.0.0.1"}
         new = self.folder / "names/new"
         new.write_text("".join(f"{address} {name}\n" for name, address in names.items()))
@@ -262,11 +264,11 @@ class Pod:
         if self.process.wait(deadline - time.monotonic()) != 0:
             violations.append(f"{self.name} did not shut down gracefully")
 
-    def start(self) -> subprocess.Popen[bytes]:
+    def start(self, stdin: int = subprocess.DEVNULL) -> subprocess.Popen[bytes]:
         variables = self.variables()
         command = [*self.enter, *(expand(word, variables) for word in self.container["command"])]
         with (self.folder / "log").open("ab") as output:
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            return subprocess.Popen(command, stdin=stdin, stdout=output, stderr=output)
 
     def remove(self) -> None:
         (WORK / "running" / self.name).unlink()
@@ -305,6 +307,26 @@ class BackupPod(Pod):
         self.remove()
 
 
+class RestorePod(Pod):
+    """The pod of a restore. Its command runs once, and `attach` stands in for `kubectl attach -i`."""
+
+    def live(self) -> None:
+        self.report(True, True)
+
+    def attach(self, text: bytes) -> tuple[int, str]:
+        """Returns the exit status and the output of the command."""
+        reader, writer = os.pipe()
+        os.fchown(reader, self.spec["securityContext"]["runAsUser"], -1)
+        process = self.start(reader)
+        os.write(writer, text)
+        os.close(writer)
+        os.close(reader)
+        return process.wait(RESTORE_TIMEOUT_SECONDS), (self.folder / "log").read_text()
+
+
+AnyPod = TypeVar("AnyPod", bound=Pod)
+
+
 class Kubelet:
     """All machines. `after_shutdown` is called when a deleted pod's node has exited, and the successor waits for it."""
 
@@ -339,7 +361,7 @@ class Kubelet:
         api("POST", f"{PODS}/{name}/binding", {"metadata": {"name": name}, "target": {"kind": "Node", "name": machine["name"]}})
         self.bindings[name] = machine["name"]
 
-    def launch(self, kind: type[Pod], stored: Any) -> Pod:
+    def launch(self, kind: type[AnyPod], stored: Any) -> AnyPod:
         self.count += 1
         pod = kind(self, stored, self.count)
         pod.create_sandbox()
@@ -360,6 +382,9 @@ class Kubelet:
     def sync_pods(self) -> None:
         for stored in api("GET", PODS)["items"]:
             name = stored["metadata"]["name"]
+            # The story launches this pod itself.
+            if name == RESTORE_POD:
+                continue
             if name == BACKUP_POD:
                 self.sync_backup(stored)
                 continue

@@ -24,11 +24,12 @@ from collections.abc import Callable
 from functools import partial
 
 from kubelet import (
-    BACKUP_POD,
     NAMESPACE,
+    PODS,
     WORK,
     Kubelet,
     Pod,
+    RestorePod,
     api,
     fatal,
     log,
@@ -224,10 +225,16 @@ class Story:
         log("STEP: the latest point is restored, and only with the identity")
         written = time.time() + 1
         until("a point follows the last write", lambda: json.loads(self.ctl("-o", "json", "status"))["last-point"] > written)
-        restore = f"kubectl -n {NAMESPACE} exec -i {BACKUP_POD} -- matrixkv ctl --token {self.admin_token}"
-        restore += " restore /data/matrixkv/series --at latest --start a --end z --to-prefix restored/"
-        assert "--identity" in Command("sh", "-c", f"{restore} </dev/null").finish(1)
-        Command("sh", "-c", f"{restore} --identity /dev/stdin <identity.txt").finish()
+        kubectl("create", "secret", "generic", "matrixkv-admin", f"--from-literal=token={self.admin_token}").finish()
+        manifest = json.loads(kubectl("create", "-f", f"{sys.argv[2]}/restore/pod.yaml", "--dry-run=server", "-o", "json").finish())
+        manifest["spec"]["containers"][0]["command"] += ["--start", "a", "--end", "z", "--to-prefix", "restored/"]
+        manifest["spec"]["nodeName"] = "machine0"
+        pod = self.kubelet.launch(RestorePod, api("POST", PODS, {**manifest, "metadata": {"name": manifest["metadata"]["name"]}}))
+        Command("age-keygen", "-o", "other.txt").finish()
+        status, printed = pod.attach((WORK / "other.txt").read_bytes())
+        assert status == 1 and "--identity" in printed, printed
+        status, printed = pod.attach((WORK / "identity.txt").read_bytes())
+        assert status == 0, printed
         self.clients.check("restored/")
 
     def drain(self) -> None:
