@@ -24,6 +24,11 @@ if [ "${1:-}" = soak ]; then
     command -v jq >/dev/null || missing+=(jq)
     # Opens encrypted backups.
     command -v age >/dev/null || missing+=(age)
+    # Measures the memory of a restore.
+    [ -x /usr/bin/time ] || missing+=(time)
+    # Run the pods of a kubelet, and are their image.
+    command -v containerd >/dev/null || missing+=(containerd runc)
+    dpkg -s busybox-static >/dev/null 2>&1 || missing+=(busybox-static)
     # Clients and a server to compare with.
     command -v redis-server >/dev/null || missing+=(redis-server redis-tools)
     # A proxy in front of the console and of watches.
