@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# An encrypted continuous backup goes to a real S3 server, while a bank makes transfers, and its nodes and the backup are killed. A
-# deleted prefix comes back as of ten seconds before. Then all disks are lost, and at most ten seconds of transfers with them. Needs the
-# release binary, python3, age, and what tests/support/seaweedfs.sh needs.
+# An encrypted continuous backup goes to a real S3 server, while a bank makes transfers, and its nodes, the backup and the server are
+# killed. A deleted prefix comes back as of ten seconds before, and the points around all kills have the bank's total. Then all disks are
+# lost, and at most ten seconds of transfers with them. Needs the release binary, python3, age, and what tests/support/seaweedfs.sh needs.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=tests/support/nodes.sh
@@ -13,7 +13,17 @@ series=s3://backups/bank
 # The numbers from 100 on belong to no node.
 backup=101 bank=102
 
-start_backup() { launch $backup "$binary" ctl --node "$all" backup $series --follow --keep 1 --encrypt-to "$(age-keygen -y "$work/key")"; }
+# Restarts the command whenever it exits, as its service would, and logs each exit status. The command dies with this loop.
+backup_service() {
+    local status
+    while true; do
+        setpriv --pdeathsig KILL "$binary" ctl --node "$all" backup $series --follow --keep 1 --encrypt-to "$(age-keygen -y "$work/key")" &
+        echo $! >"$work/backup.pid"
+        wait $! && status=0 || status=$?
+        echo $status >>"$work/exits"
+        sleep 1
+    done
+}
 restore() { ctl "$all" restore $series --identity "$work/key" "$@"; }
 # has_point_after SECOND
 has_point_after() { [ "$("$binary" ctl -o json backups $series | jq '.periods[-1].to | fromdate')" -gt "$1" ]; }
@@ -30,8 +40,12 @@ within 90 "the bucket is made" s3 backups -X PUT
 for key in bank/2 bank/4 bank/6 bank/8; do ctl "$all" split $key >/dev/null; done
 seq 1000 | awk '{ print "jobs/" $1 "\tjob " $1 }' | tee "$work/jobs" | ctl "$all" load -
 launch $bank env MATRIXKV_NODES="$all" python3 tests/soak/clients/bank.py run "$work/transfers"
-start_backup
+launch $backup backup_service
 await_point
+# An audit needs a transfer that is ten seconds older than its point.
+within 60 "the bank has made a transfer" test -s "$work/transfers"
+first_audit=$((EPOCHSECONDS + 11))
+within 90 "the points can be audited" has_point_after $first_audit
 
 for node in "${nodes[@]}"; do
     kill_hard "$node"
@@ -39,8 +53,17 @@ for node in "${nodes[@]}"; do
     start "$node"
     within 60 "node$node is ready again" is_ready "$node"
 done
-kill_hard $backup
-start_backup
+kill -9 "$(<"$work/backup.pid")"
+await_point
+[ "$(<"$work/exits")" = 137 ] || fail "the command has exited although it could go on: $(<"$work/exits")"
+kill_hard $server
+start_server
+await_point
+# The second outage of the server lasts until the command gives up, which it does after 60 seconds without a point.
+: >"$work/exits"
+kill_hard $server
+within 180 "the command has exited with status 1 without its storage" grep -x 1 "$work/exits"
+start_server
 await_point
 [ "$("$binary" ctl -o json backups $series | jq '.backups | length')" = 1 ] || fail "a kill has caused a second full backup"
 
@@ -54,6 +77,19 @@ ctl "$all" verify "$work/jobs" || fail "the deleted prefix is not back"
 restore --at "$(date -d @$moment --iso-8601=seconds)" --prefix bank/ --to-prefix then/
 audit then/ $moment
 
+# The sample has all points, which are few enough here. Their names have their times.
+audited=0
+for time in $(s3_points bank | sed -E 's|.*/[0-9]+-(....)(..)(..T..)(..)(..Z)-.*|\1-\2-\3:\4:\5|' | sort -u); do
+    second=$(date -d "$time" +%s)
+    [ "$second" -gt $first_audit ] || continue
+    restore --at "$time" --prefix bank/ --to-prefix "$time/" >"$work/restore.out" 2>&1 || fail "the point of $time cannot be restored"
+    audit "$time/" "$second"
+    audited=$((audited + 1))
+done
+[ $audited -ge 10 ] || fail "only $audited points were audited"
+kill -0 "${pids[bank]}" || fail "the bank has stopped its transfers"
+say "the bank's total is right in each of $audited points"
+
 await_point
 kill_hard $bank
 for node in "${nodes[@]}"; do kill_hard "$node"; done
@@ -64,8 +100,8 @@ restore --at latest
 audit bank/ $disaster
 ctl "$all" verify "$work/jobs" || fail "the restored cluster lacks keys"
 
-point=$(s3 'backups?list-type=2&prefix=bank' | grep -o 'bank/[^<]*\.point' | sed -n 2p)
+point=$(s3_points bank | sed -n 2p)
 s3 "backups/$point" | age -d -i "$work/key" | gunzip >"$work/point"
 grep -q '^bank/' "$work/point" || fail "age does not open a point"
 cat "$work/node$backup.log"
-say "both restores are whole, and age opens a point"
+say "all restores are whole, and age opens a point"

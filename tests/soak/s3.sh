@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Backups go to a real S3 server over TLS, which is killed during the first, and the last of them restores exactly. Needs the release
-# binary, and what tests/support/seaweedfs.sh needs.
+# Backups go to a real S3 server over TLS, which is killed during the first, and the last of them restores exactly. Then a restore
+# over a day of points has bounded memory. Needs the release binary, python3, GNU time, and what tests/support/seaweedfs.sh needs.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=tests/support/nodes.sh
@@ -52,3 +52,29 @@ start_all
 one_ctl restore "$(jq -r '.backups[-1].path' "$work/list")"
 one_ctl scan --all | cmp - "$work/expected" || fail "the restored cluster differs"
 say "the last backup restores exactly"
+
+# The numbers from 100 on belong to no node.
+backup=101
+# A restore folds 256 MB of rows in memory at a time. The points have more than three times as much.
+megabytes_max=450
+has_period() { one_ctl -o json backups s3://backups/day | jq -e '.periods[0]'; }
+launch $backup "$binary" ctl --node "$(http 0)" backup s3://backups/day --follow --compress
+within 120 "a continuous backup has its first point" has_period
+kill_hard $backup
+point=$(s3_points day | tail -n 1)
+mkdir "$work/day"
+s3 "backups/$point" -o "$work/${point##*/}"
+python3 tests/soak/clients/day_of_points.py "$work/${point##*/}" "$work/day" | cat - "$work/expected" >"$work/expected-day"
+for file in "$work"/day/*; do
+    printf 'url = "%s"\nupload-file = "%s"\n' "$AWS_ENDPOINT_URL/backups/${point%/*}/" "$file"
+done | signed_curl --parallel --parallel-max 8 --no-progress-meter --fail-early --config -
+say "a day of points is uploaded"
+
+stop_all
+rm -r "$work/node0"
+start_all
+/usr/bin/time -f %M -o "$work/kilobytes" "$binary" ctl --node "$(http 0)" restore s3://backups/day --at latest
+peak=$(($(<"$work/kilobytes") / 1024))
+[ $peak -le $megabytes_max ] || fail "the restore of a day has taken $peak MB of memory, which is more than $megabytes_max MB"
+one_ctl scan --all | cmp - "$work/expected-day" || fail "the cluster differs from the last point of the day"
+say "a day of points restores exactly, with $peak MB of memory"

@@ -24,8 +24,11 @@ start_server() {
     # shellcheck disable=SC2034
     pids[server]=$!
 }
-# s3 PATH OPTION...
-s3() {
+signed_curl() {
     curl -fsS --cacert "$AWS_CA_BUNDLE" --aws-sigv4 "aws:amz:$AWS_REGION:s3" --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
-        -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "${@:2}" "$AWS_ENDPOINT_URL/$1"
+        -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "$@"
 }
+# s3 PATH OPTION...
+s3() { signed_curl "${@:2}" "$AWS_ENDPOINT_URL/$1"; }
+# s3_points SERIES: the objects of the first points of this series in the bucket `backups`, as far as one page of a listing has them.
+s3_points() { s3 "backups?list-type=2&prefix=$1" | grep -o "$1/[^<]*\.point"; }
