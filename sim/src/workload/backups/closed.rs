@@ -30,14 +30,9 @@ const HARMLESS: [(&str, &str, &str); 4] = [
 /// A write that no backup has, so the comparison with the backup finds it if it takes effect.
 const INTRUSION: (&str, &str, &str) = ("POST", "/set", r#"{"key":"intruder","value":"1"}"#);
 
-/// Returns whether the restored cluster of this seed starts closed.
-pub(super) fn is_drawn(seed: u64) -> bool {
-    seeded_rng(seed, "closed cluster").chance(0.4)
-}
-
-/// Returns whether the cluster was founded with `await-restore`.
-pub(super) fn is_configured(world: &World) -> bool {
-    world.config(0).await_restore
+/// Returns whether the restored cluster `world` is founded with `await-restore`.
+pub(super) fn starts_closed(world: &World) -> bool {
+    seeded_rng(world.knobs().seed, "closed cluster").chance(0.4)
 }
 
 /// Counts the keys that a restore has written.
@@ -60,7 +55,7 @@ pub(super) async fn beside_client<T>(
     progress: &Progress,
     restore: impl Future<Output = T>,
 ) -> Result<T, String> {
-    if !is_configured(world) {
+    if !starts_closed(world) {
         return Ok(restore.await);
     }
     require_refusals(world, env).await.map_err(|error| format!("before the restore of a closed cluster, {error}"))?;
@@ -84,7 +79,7 @@ pub(super) async fn beside_client<T>(
 
 /// Checks that every node of a cluster that was closed serves the user with `token` as soon as the restore has ended.
 pub(super) async fn require_service(world: &World, env: &Platform, token: &str) -> Result<(), String> {
-    if !is_configured(world) {
+    if !starts_closed(world) {
         return Ok(());
     }
     for node in second::all(world) {

@@ -78,9 +78,9 @@ pub(super) async fn require_equal_restore(first: &World, backed_up: BackedUp) {
     let unused_from = (losses + 2) << GENERATION_BIT;
     // Let time pass between the loss of the cluster and the restore, so that some TTLs expire.
     first.sleep(rng.duration(Duration::ZERO, Duration::from_secs(60))).await;
-    let is_closed = closed::is_drawn(first.knobs().seed);
     let story = async |world: World| {
         let all = second::all(&world);
+        let is_closed = closed::starts_closed(&world);
         if nodes == 3 {
             world.wall_clock(0).set_error_millis(pick(&mut rng, &CLOCK_ERRORS));
         }
@@ -123,7 +123,7 @@ async fn check(world: World, backed_up: BackedUp, has_owner: bool, unused_from: 
     let (first, last) = (world.http_address(0), world.http_address(nodes - 1));
     let deadline = env.now() + TIMEOUT;
     // With `peers`, a node serves reads before it accepts writes, so wait for `/ready` too.
-    let is_closed = closed::is_configured(&world);
+    let is_closed = closed::starts_closed(&world);
     let read = if is_closed { "/config" } else { "/get?key=a" };
     for (node, path) in [(&first, "/ready"), (&first, read), (&last, "/ready"), (&last, read)] {
         while request(env, node, "GET", path, "").await.is_err() && env.now() < deadline {
