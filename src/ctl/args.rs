@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Command, Subcommand, ValueEnum};
 
-use super::{backup::BackupArgs, etcd::EtcdCommand, help, keys::KeyCommand, restore::RestoreArgs, user::UserCommand};
+use super::{
+    backup::BackupArgs, etcd::EtcdCommand, help, keys::KeyCommand, restore_args::RestoreArgs, user::UserCommand,
+};
 use crate::values;
 
 /// The `--help` heading that separates the global options from those of a single command.

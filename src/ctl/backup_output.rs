@@ -3,10 +3,10 @@
 use std::{path::Path, sync::Mutex};
 
 use indicatif::{BinaryBytes, ProgressBar};
-use matrixkv_backup::{Backup, BackupSize, Context, Event, Repository, Result};
+use matrixkv_backup::{Backup, BackupSize, Context, Event, Preview, Repository, Result};
 use matrixkv_base::{mutex::lock, text::printable};
 use matrixkv_env::Platform;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     out::{self, print_line},
@@ -109,6 +109,11 @@ fn print_etcd_keys(keys: usize) {
     if keys > 0 {
         print_line!("{keys} of the keys are in keyspaces of etcd's API");
     }
+}
+
+/// Returns the JSON output of a dry run. `keys` is the number of selected keys in the backup.
+pub(super) fn preview_json(keys: usize, Preview { missing, different, equal, ended, extra }: Preview) -> Value {
+    json!({ "keys": keys, "missing": missing, "different": different, "equal": equal, "ended": ended, "extra": extra })
 }
 
 pub(super) fn shown(dir: &Path) -> String {

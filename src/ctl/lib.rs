@@ -67,6 +67,7 @@ mod progress;
 mod ranges;
 mod recover;
 mod restore;
+mod restore_args;
 mod restore_keyspace;
 mod restore_time;
 mod restored;
@@ -118,7 +119,7 @@ pub use self::{
     backup::BackupArgs,
     keys::{KeyCommand, LoadArgs, WriteCondition},
     lock::LockArgs,
-    restore::RestoreArgs,
+    restore_args::RestoreArgs,
     rows::RowsFile,
     scan::ScanArgs,
     txn::TxnArgs,

@@ -4,10 +4,12 @@ use matrixkv_backup::{Backup, Mode, Preview, RestoredKeys, Result, Selection, re
 use matrixkv_env::Platform;
 
 use crate::{
-    CommandStatus, load,
+    CommandStatus,
+    backup_output::preview_json,
+    load,
     out::{self, print_line},
     progress,
-    restore::{OLD_VALUES, RestoreArgs, preview_json},
+    restore_args::{OLD_VALUES, RestoreArgs},
     retry_options,
 };
 

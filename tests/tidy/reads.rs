@@ -41,8 +41,9 @@ const UNGUARDED: [&str; 27] = [
     "store/inspect/gaps.rs",
     "store/inspect/mod.rs",
     "store/inspect/rescue.rs",
-    // Its `LogRow` is a row of an etcd keyspace, from a backup.
+    // Their `LogRow` is a row of an etcd keyspace, from a backup.
     "backup/restore/rescued.rs",
+    "backup/restore/saved_keyspace.rs",
 ];
 
 /// The files of the product in `folders` whose code has one of `parts`.

@@ -33,7 +33,7 @@ pub(crate) const METADATA: &str = "# metadata ";
 /// Marks a backup of an early release whose cluster exported no TTLs.
 const UNTIMED: &str = "# without lifetimes";
 /// Marks a backup of an early release whose cluster had users, but did not export them.
-const PROTECTED: &str = "# protected";
+pub(super) const PROTECTED: &str = "# protected";
 /// The prefix of the number of etcd rows in the file's range. These rows sort after all others.
 pub(super) const ETCD_ROWS: &str = "# etcd rows ";
 /// Marks a backup that omits the range which its cluster has reserved for the etcd layer.
@@ -142,7 +142,7 @@ pub(super) fn corrupt_file(path: &Path) -> Error {
 const PUT_BACK: &str = "put it back from a copy";
 
 impl Backup {
-    fn empty(repository: &Repository, dir: &Path) -> Backup {
+    pub(super) fn empty(repository: &Repository, dir: &Path) -> Backup {
         Backup {
             repository: repository.clone(),
             dir: dir.into(),
@@ -313,7 +313,7 @@ impl Backup {
     }
 
     /// Returns a placeholder for this backup as it will be once its files reach the escaped key `end`. The placeholder
-    /// serves only to start a [`Writer`](super::writer::Writer) at that key.
+    /// serves only to start a writer at that key.
     pub(crate) fn continued_to(&self, end: String) -> Backup {
         Backup { since: self.since.clone(), end, ..Backup::empty(&self.repository, &self.dir) }
     }
@@ -409,51 +409,12 @@ impl Backup {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "the test damages real files")]
+#[allow(clippy::disallowed_methods, reason = "the test writes a real file")]
 mod tests {
     use std::fs;
 
     use super::*;
-    use crate::{Formats, files::writer::Writer, storage::temporary_repository};
-
-    #[test]
-    fn a_damaged_file_is_reported() {
-        let (dir, repository) = temporary_repository(Formats::default());
-        let dir = dir.path();
-        let mut backup = Backup::empty(&repository, dir);
-        let _lock = lock(&repository, dir).unwrap();
-        for (number, end) in ["g\\n", ""].into_iter().enumerate() {
-            let mut writer = Writer::new(&backup, 7, Some("1.2"), end).unwrap();
-            writer.add("h\t1\n# ttl 70ms\ni\t# end\n", 2).unwrap();
-            assert_eq!(Backup::begun(&repository, dir).unwrap().shards(), number, "it is not complete yet");
-            if end.is_empty() {
-                writer.add(&format!("{PROTECTED}\n"), 0).unwrap();
-            }
-            writer.finish(&mut backup, None).unwrap();
-        }
-        let found = Backup::open_alone(&repository, dir).unwrap();
-        assert_eq!((found.rows, found.cluster, found.lacks_users, found.gaps().len()), (4, Some(7), true, 1));
-        let is_refused = |name: &str| {
-            Backup::open_alone(&repository, dir)
-                .is_err_and(|error| error.proves_loss() && error.to_string().contains(name))
-        };
-        let intact = fs::read(&found.files[1]).unwrap();
-        for byte in 0..intact.len() - 1 {
-            let mut corrupted = intact.clone();
-            corrupted[byte] ^= 1;
-            fs::write(&found.files[1], corrupted).unwrap();
-            assert!(is_refused("000002.rows"), "a change of byte {byte}");
-        }
-        let mut first =
-            Backup { files: found.files[..1].to_vec(), end: "g\\n".into(), ..Backup::empty(&repository, dir) };
-        Writer::new(&first, 8, None, "").unwrap().finish(&mut first, None).unwrap();
-        assert!(is_refused("000002.rows"), "it is of another cluster");
-        fs::remove_file(&found.files[0]).unwrap();
-        assert!(is_refused("000002.rows"), "the file before it is missing");
-        // Under the first name, the second file has a valid checksum, but its range does not begin at the first key.
-        fs::write(&found.files[0], intact).unwrap();
-        assert!(is_refused("000001.rows"));
-    }
+    use crate::{Formats, storage::temporary_repository};
 
     #[test]
     fn files_show_one_moment_only_if_all_name_one_cut() {

@@ -144,3 +144,55 @@ impl Writer {
         Ok(())
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "the test corrupts real files")]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::{
+        Formats,
+        files::parts::{PROTECTED, lock},
+        storage::temporary_repository,
+    };
+
+    #[test]
+    fn a_damaged_file_is_reported() {
+        let (dir, repository) = temporary_repository(Formats::default());
+        let dir = dir.path();
+        let mut backup = Backup::empty(&repository, dir);
+        let _lock = lock(&repository, dir).unwrap();
+        for (number, end) in ["g\\n", ""].into_iter().enumerate() {
+            let mut writer = Writer::new(&backup, 7, Some("1.2"), end).unwrap();
+            writer.add("h\t1\n# ttl 70ms\ni\t# end\n", 2).unwrap();
+            assert_eq!(Backup::begun(&repository, dir).unwrap().shards(), number, "it is not complete yet");
+            if end.is_empty() {
+                writer.add(&format!("{PROTECTED}\n"), 0).unwrap();
+            }
+            writer.finish(&mut backup, None).unwrap();
+        }
+        let found = Backup::open_alone(&repository, dir).unwrap();
+        assert_eq!((found.rows, found.cluster, found.lacks_users, found.gaps().len()), (4, Some(7), true, 1));
+        let is_refused = |name: &str| {
+            Backup::open_alone(&repository, dir)
+                .is_err_and(|error| error.proves_loss() && error.to_string().contains(name))
+        };
+        let intact = fs::read(&found.files[1]).unwrap();
+        for byte in 0..intact.len() - 1 {
+            let mut corrupted = intact.clone();
+            corrupted[byte] ^= 1;
+            fs::write(&found.files[1], corrupted).unwrap();
+            assert!(is_refused("000002.rows"), "a change of byte {byte}");
+        }
+        let mut first = backup.continued_to("g\\n".into());
+        first.files = found.files[..1].to_vec();
+        Writer::new(&first, 8, None, "").unwrap().finish(&mut first, None).unwrap();
+        assert!(is_refused("000002.rows"), "it is of another cluster");
+        fs::remove_file(&found.files[0]).unwrap();
+        assert!(is_refused("000002.rows"), "the file before it is missing");
+        // Under the first name, the second file has a valid checksum, but its range does not begin at the first key.
+        fs::write(&found.files[0], intact).unwrap();
+        assert!(is_refused("000001.rows"));
+    }
+}

@@ -17,19 +17,15 @@ use matrixkv_env::{Platform, Signal};
 use tokio::sync::oneshot;
 
 use super::{
+    failures::{FailureStreak, PAUSE},
+    follow_options::FollowOptions,
     full::prune_or_warn,
     lead::{Candidate, Role},
     leader::Leader,
     run::Run,
 };
-use crate::{Context, Error, ErrorKind, Pace, Result, storage::is_remote};
+use crate::{Context, Error, ErrorKind, Result, storage::is_remote};
 
-/// The interval between two points.
-pub const POINT_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after a failure.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
-/// The command exits when its attempts have failed for this long. A failover or a restart of the cluster takes less.
-const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The command exits when one step has taken this long, as on a volume that hangs.
 const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 /// The interval at which a standby lists the queue in an object store, where each listing is a paid request.
@@ -39,19 +35,6 @@ const LAST_POINT_RETRIES: Duration = Duration::from_secs(4);
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a command that has ended waits for the removal of its files. Files that stay soon count as stale.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The options of a continuous backup.
-#[derive(Clone)]
-pub struct FollowOptions {
-    /// The number of days and of full backups that stay, or `None` to prune nothing.
-    pub keep: Option<usize>,
-    /// The size of a page, and the rate of the full backups.
-    pub pace: Pace,
-    /// [`POINT_INTERVAL`], except in short simulations.
-    pub point_interval: Duration,
-    /// The local directory for the [position](super::saved_position) of an encrypted backup.
-    pub state_dir: Option<PathBuf>,
-}
 
 /// Records points into the series at `root`, until it cannot go on or `stop` is raised. A leader then stores a last
 /// point, so that the backup has every write that was acknowledged before.
@@ -133,31 +116,6 @@ impl Watchdog {
             }
             self.env.sleep(remaining).await;
         }
-    }
-}
-
-/// An unbroken series of failures.
-#[derive(Default)]
-pub(super) struct FailureStreak {
-    since: Option<Instant>,
-}
-
-impl FailureStreak {
-    /// Records the failure of a step that `began` earlier, and returns it as the command's error if the command must
-    /// exit. The time of the step counts, because the S3 client has spent it on retries of its own.
-    pub fn add(&mut self, error: &Error, began: Instant, now: Instant) -> Result<()> {
-        if error.kind() == ErrorKind::CredentialsRefused {
-            return Err(error.clone());
-        }
-        let lasted = now.since(*self.since.get_or_insert(began));
-        if lasted >= FAILURE_TIMEOUT {
-            probe!(Backups, "a continuous backup gives up");
-            let seconds = lasted.as_secs();
-            return Err(error
-                .clone()
-                .context(format_args!("the backup ends after {seconds} s without a usable point")));
-        }
-        Ok(())
     }
 }
 

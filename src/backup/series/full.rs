@@ -9,7 +9,7 @@ use matrixkv_env::SignalSender;
 
 use super::{
     audit::StoredSize,
-    follow::FollowOptions,
+    follow_options::FollowOptions,
     prune::{self, Retention},
     run::{Run, SeriesView},
     single::copy_with_header,

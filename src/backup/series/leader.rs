@@ -16,7 +16,8 @@ use matrixkv_env::{Backoff, within};
 use super::{
     audit::{Audit, StoredSize},
     backup_dir::{BackupDir, Survey},
-    follow::{FailureStreak, FollowOptions, PAUSE, POINT_INTERVAL},
+    failures::{FailureStreak, PAUSE},
+    follow_options::{FollowOptions, POINT_INTERVAL},
     full::FullBackup,
     point_index::PointIndex,
     run::Run,

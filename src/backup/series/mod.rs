@@ -9,7 +9,9 @@
 
 mod audit;
 mod backup_dir;
+mod failures;
 mod follow;
+mod follow_options;
 mod full;
 mod lead;
 mod leader;
@@ -26,7 +28,8 @@ mod single;
 use std::path::Path;
 
 pub use self::{
-    follow::{FollowOptions, POINT_INTERVAL, follow},
+    follow::follow,
+    follow_options::{FollowOptions, POINT_INTERVAL},
     listing::{BackupState, ListedBackup, list},
     open::{open_backup, open_point},
     point_index::{RestoreTarget, RestoreTime},

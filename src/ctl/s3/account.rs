@@ -3,10 +3,14 @@
 //!
 //! Invariant: no error has the value of a variable (test `a_refusal_of_s3_is_not_repeated_and_shows_no_setting`).
 
-use matrixkv_backup::{Error, ErrorKind, Result};
+use matrixkv_backup::Result;
 use rusty_s3::{Bucket, Credentials, UrlStyle};
 
-use super::{endpoint::Endpoint, web_identity::WebIdentity};
+use super::{
+    endpoint::Endpoint,
+    variables::{invalid_setting, variable},
+    web_identity::WebIdentity,
+};
 
 /// Where the credentials for S3 come from.
 pub(super) enum CredentialSource {
@@ -19,16 +23,6 @@ pub(super) struct Account {
     region: String,
     /// `None` for AWS itself.
     endpoint: Option<String>,
-}
-
-/// Returns the value of the first of these variables that is set and not empty.
-pub(super) fn variable(names: &[&str]) -> Option<String> {
-    let values = names.iter().filter_map(std::env::var_os);
-    values.map(|value| value.to_string_lossy().trim().to_owned()).find(|value| !value.is_empty())
-}
-
-pub(super) fn invalid_setting(message: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Refused, message)
 }
 
 fn aws_url(service: &str, region: &str) -> String {

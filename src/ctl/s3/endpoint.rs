@@ -18,7 +18,7 @@ use matrixkv_env::{
 };
 use tokio::runtime::{Builder, Runtime};
 
-use super::account::{invalid_setting, variable};
+use super::variables::{invalid_setting, variable};
 
 /// Where Debian and Alpine, Red Hat, SUSE and macOS keep the certificates of their authorities.
 const SYSTEM_AUTHORITIES: [&str; 4] = [

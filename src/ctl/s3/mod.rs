@@ -6,6 +6,7 @@ mod client;
 mod endpoint;
 mod failure;
 mod upload;
+mod variables;
 mod web_identity;
 
 use std::{

@@ -8,9 +8,9 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rusty_s3::Credentials;
 
 use super::{
-    account::variable,
     endpoint::{Endpoint, HttpRequest},
     failure::{Failure, Service, xml_field},
+    variables::variable,
 };
 
 /// All requests to S3 wait during a renewal, so this is shorter than their own timeout.
