@@ -135,6 +135,10 @@ impl Restore<'_> {
         let stats = selection.restore(env, nodes, backup, args.mode(), retry, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         let stats = stats?;
+        if *keys == 0 && stats.deleted == 0 {
+            eprintln!("matrixkv: neither the backup nor the cluster has a selected key");
+            return Ok(CommandStatus::NotFound);
+        }
         if stats.kept > 0 {
             print_line!(
                 "{} of {keys} keys are in the cluster, and stay as they are; --overwrite replaces them",

@@ -106,6 +106,10 @@ async fn restore_keys(
     let restored = keyspace.restore(env, nodes, selection, mode, retry, |done| bar.inc(done)).await;
     bar.finish_and_clear();
     let RestoredKeys { counts: Preview { missing, different, equal, ended, extra }, concurrent } = restored?;
+    if keys == 0 && extra + concurrent == 0 {
+        eprintln!("matrixkv: neither the backup nor the cluster has a selected key in the etcd keyspace {title}");
+        return Ok(CommandStatus::NotFound);
+    }
     if ended > 0 {
         print_line!("{ended} of {keys} keys are skipped, since their lease has ended");
     }

@@ -121,13 +121,16 @@ fn a_failed_restore_leaves_the_cluster_closed_and_can_be_repeated() {
     put(&old, "pod", b"1", 0);
     let (_, pods) = contents(&old).unwrap();
     done(&old, &["backup", backup]);
+    let later = &folder.0.join("later").display().to_string();
+    assert!(old.writes("later", "1"));
+    done(&old, &["backup", later]);
 
     const LIMIT: &str = "limits.value-bytes-max = 65536";
     let new = found(&folder, LIMIT, &[FLAG]);
     done(&new, &["settled", "--calm", "0"]);
     let admin = &add(None, &new, &["root", "--role", "admin"]);
     let app = add(Some(admin), &new, &["app", "--write", "plain"]);
-    fails(&new, &["--token", admin, "restore", backup], 1, "stays closed");
+    fails(&new, &["--token", admin, "restore", later], 1, "stays closed");
     assert_closed(&new, admin);
     let restoring = format!("{}restoring: true\r\n", bearer(&app));
     assert_eq!(send(&new, "GET /kv/plain", &restoring, "").answer().status, 503, "only administrators restore");
@@ -140,6 +143,7 @@ fn a_failed_restore_leaves_the_cluster_closed_and_can_be_repeated() {
     new.wait_until_ready();
     assert_closed(&new, admin);
     done(&new, &["restore", backup, "--overwrite"]);
+    assert_eq!(new.request("GET", "/kv/later", b"").status, 404, "the two backups are mixed");
     assert!(new.reads("plain", "1") && new.reads("long", &"x".repeat(100_000)));
     assert_eq!(contents(&new).unwrap().1, pods);
 }

@@ -215,6 +215,23 @@ fn a_rewind_makes_plain_keys_equal_to_the_backup() {
 }
 
 #[test]
+fn a_rewind_is_refused_beyond_the_permissions_of_its_user_and_reports_an_empty_selection() {
+    let folder = Folder::new();
+    let backup = &path(&folder, "backup");
+    let node = with_etcd(&folder, "");
+    assert!(node.writes("jobs/1", "old"));
+    done(&node, &["backup", backup]);
+    assert!(node.writes("jobs/2", "new") && node.writes("jobs0", "new"));
+    fails(&node, &["restore", backup, "--rewind", "--prefix", "jbos/"], 4, "neither the backup nor the cluster");
+
+    let admin = add(None, &node, &["root", "--role", "admin"]);
+    let app = &add(Some(&admin), &node, &["app", "--write", "jobs/"]);
+    let rewind = |prefix| ["--token", app, "restore", backup, "--rewind", "--prefix", prefix];
+    fails(&node, &rewind("jobs"), 1, "needs the permissions for all selected keys");
+    assert!(done(&node, &rewind("jobs/")).contains("1 keys are deleted"));
+}
+
+#[test]
 fn only_an_administrator_restores_a_prefix_of_a_keyspace() {
     let folder = Folder::new();
     let backup = &path(&folder, "backup");

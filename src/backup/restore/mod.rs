@@ -23,6 +23,7 @@ pub mod whole_keyspaces;
 
 use std::sync::Arc;
 
+use matrixkv_base::types::KeyRange;
 use matrixkv_client::{
     Failure,
     api::{
@@ -46,7 +47,8 @@ use self::{
     layout::Layout,
     load::{LoadStats, Present, RetryOptions, write_pairs},
     metadata::{Administrator, RESTORER},
-    whole_keyspaces::Restoring,
+    rewind::ExtraKeys,
+    whole_keyspaces::{Contents, Restoring},
 };
 use crate::{Backup, Error, Pairs, Result, files::rows::Rows};
 
@@ -160,6 +162,8 @@ pub async fn restore(
         admin.notes.push(format!("the cluster keeps its {kept}, since it is in use"));
     }
 
+    // Read these first. If the restore is killed between `protect` and `add_users`, nobody has a token.
+    let saved_keyspaces = Contents::read(backup)?;
     if is_new {
         admin.skip_versions(backup.metadata.as_ref().map_or(0, |metadata| metadata.generation)).await?;
     }
@@ -172,7 +176,7 @@ pub async fn restore(
             close_restored_keyspaces(&tool, backup).await?;
         }
         // Close the keyspaces before adding the users, whose clients may be waiting to sign in and write.
-        let keyspaces = Restoring::begin(&tool, backup).await?;
+        let keyspaces = Restoring::close(&tool, saved_keyspaces, InUse::Refuse).await;
         if let Some(metadata) = metadata.filter(|_| gets_users) {
             admin.add_users(&metadata.users, &present).await?;
         }
@@ -183,6 +187,15 @@ pub async fn restore(
             admin.set_settings(&metadata.settings).await?;
         }
         let stats = write_keys(&admin.tool, backup, retry.in_flight, on_key).await?;
+        // An earlier attempt may have restored another point. Its keys must not mix with these, and no client can have
+        // written any of them.
+        if is_closed && has_keys && stats.refused.is_empty() {
+            let extra = ExtraKeys::new(&tool, backup, &KeyRange::all(), stats.ended_until);
+            match extra.delete(retry.in_flight).await? {
+                0 => {}
+                deleted => admin.notes.push(format!("{deleted} keys of an earlier restore are deleted")),
+            }
+        }
         if !stats.has_given_up {
             for outcome in keyspaces.fill(backup).await {
                 match outcome {

@@ -11,7 +11,7 @@ use matrixkv_base::{
     types::{KeyRange, abbreviate_key},
 };
 use matrixkv_client::{
-    Step, Txn, failure_from_response, parse_page,
+    Step, Txn, failure_from_response, key_path, parse_page,
     tool::{Request, ToolClient},
 };
 use matrixkv_etcd::rows::RESERVED_RANGE_START;
@@ -92,6 +92,20 @@ impl<'a> ExtraKeys<'a> {
         }
         Ok(count)
     }
+}
+
+/// Fails unless the user may read all of `range`. A scan hides the other keys, so a rewind would leave them behind.
+pub(super) async fn require_readable(tool: &ToolClient, range: &KeyRange) -> Result<()> {
+    // Permissions are given for prefixes, so whoever may read a key may read all keys that begin with it.
+    let covers = |prefix: &&[u8]| KeyRange::of_prefix(prefix).intersection(range).as_ref() == Some(range);
+    let mut prefixes = (1..=range.start.len()).rev().map(|length| &range.start[..length]);
+    let key = prefixes.find(covers).unwrap_or(b"\0");
+    let response = tool.send_read_with_retries(Request { key: Some(key), ..Request::get(&key_path(key)) }).await?;
+    if response.status == 403 {
+        let reason = failure_from_response(&response);
+        return Err(Error::refused(format_args!("a rewind needs the permissions for all selected keys: {reason}")));
+    }
+    Ok(())
 }
 
 /// Deletes `key` with a transaction, whose body takes a key of any length.

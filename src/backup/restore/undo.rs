@@ -16,7 +16,7 @@ use matrixkv_env::Platform;
 use super::{
     layout::Layout,
     load::{LoadStats, Present, RetryOptions, write_pairs},
-    rewind::ExtraKeys,
+    rewind::{ExtraKeys, require_readable},
     target_clock::TargetClock,
 };
 use crate::{Backup, Entry, Error, Pairs, Result, files::rows::Rows};
@@ -122,7 +122,12 @@ impl Selection {
             return Err(Error::refused("the backup is per shard, so it shows no single moment to rewind to"));
         }
         // Such a rewind would only delete, which suggests that the wrong backup or cluster was named.
-        if !has_key()? && backup.cluster != Some(tool.get::<Prophet>("/prophet").await?.cluster_id) {
+        if has_key()? {
+            return Ok(());
+        }
+        let context = "the backup has none of the selected keys, so a rewind must check that it is of this cluster";
+        let prophet: Prophet = tool.get("/prophet").await.map_err(|error| Error::from(error).context(context))?;
+        if backup.cluster != Some(prophet.cluster_id) {
             return Err(Error::refused(
                 "the backup is of another cluster and has none of the selected keys, so a rewind would delete them all",
             ));
@@ -130,9 +135,12 @@ impl Selection {
         Ok(())
     }
 
-    fn has_plain_key(&self, backup: &Backup) -> Result<bool> {
+    /// Runs [`Self::check`] for keys outside of etcd's keyspaces.
+    async fn check_plain(&self, tool: &ToolClient, backup: &Backup, mode: Mode) -> Result<()> {
         let end = self.end(backup);
-        Ok(Rows::new(backup, &self.range.start).next_if(|key| end.is_empty() || key < end)?.is_some())
+        let has_key = || Ok(Rows::new(backup, &self.range.start).next_if(|key| end.is_empty() || key < end)?.is_some());
+        self.check(tool, backup, mode, has_key).await?;
+        if mode == Mode::Rewind { require_readable(tool, &self.range).await } else { Ok(()) }
     }
 
     /// Writes the selected keys with their TTLs. A rewind deletes keys only after it has written all others.
@@ -146,7 +154,7 @@ impl Selection {
         on_key: impl Fn() + Clone + Send + 'static,
     ) -> Result<LoadStats> {
         let tool = Arc::new(ToolClient::for_restore(env, nodes, retry.give_up));
-        self.check(&tool, backup, mode, || self.has_plain_key(backup)).await?;
+        self.check_plain(&tool, backup, mode).await?;
         let present = if mode == Mode::AddMissing { Present::Keep } else { Present::Replace };
         let mut stats = LoadStats::default();
         let mut rows = Rows::new(backup, &self.range.start);
@@ -178,7 +186,7 @@ impl Selection {
             // A whole restore brings its own users, so the cluster needs none.
             tool.check_reachable().await?;
         } else {
-            self.check(&tool, backup, mode, || self.has_plain_key(backup)).await?;
+            self.check_plain(&tool, backup, mode).await?;
         }
         let preview = Mutex::new(Preview::default());
         let mut ended_until = None;

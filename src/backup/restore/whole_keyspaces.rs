@@ -105,11 +105,6 @@ pub(super) struct Restoring<'a> {
 }
 
 impl<'a> Restoring<'a> {
-    /// Closes each keyspace of `backup` that is free in the cluster.
-    pub async fn begin(tool: &'a ToolClient, backup: &Backup) -> Result<Self> {
-        Ok(Restoring::close(tool, Contents::read(backup)?, InUse::Refuse).await)
-    }
-
     /// Closes and empties the given keyspaces. A keyspace that is refused does not affect the others.
     pub async fn close(tool: &'a ToolClient, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
         let mut restoring = Restoring { closed: Vec::new(), outcomes: Vec::new() };

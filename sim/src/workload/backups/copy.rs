@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::{
     Backups,
     content::{Content, Row, Rows, aged_up_to, compare},
-    series::SavedPoint,
+    saved_point::SavedPoint,
     storage::SimStorage,
     ttls::{self, Clocks},
 };

@@ -5,6 +5,7 @@ mod closed;
 mod content;
 mod copy;
 mod restore;
+mod saved_point;
 mod series;
 mod storage;
 mod ttls;

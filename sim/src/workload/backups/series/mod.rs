@@ -17,13 +17,10 @@ use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 use futures_util::future::{join, join_all};
 use matrixkv::{
     client::Client as Program,
-    env::{Platform, within},
+    env::within,
     types::{ClusterVersion, Rng},
 };
-use matrixkv_backup::{
-    Backup, Context, Repository, is_file_of_backup,
-    series::{RestoreTime, open_point},
-};
+use matrixkv_backup::{Context, Repository, is_file_of_backup};
 
 pub use self::unattended::{LastingProblem, check_lasting_problem};
 use self::{
@@ -32,7 +29,8 @@ use self::{
 };
 use super::{
     copy::{BACKUP_PREFIX, BackedUp, OwnKeys, Source, must_succeed, nodes_in_turn, with_failing_calls, wrong},
-    storage::{Conditions, SimStorage},
+    saved_point::SavedPoint,
+    storage::Conditions,
     ttls::Clocks,
 };
 use crate::{
@@ -83,20 +81,6 @@ impl SeriesFault {
             faults.extend(vec![NextDay; faults.len() / 2 + 1]);
         }
         faults
-    }
-}
-
-/// The point that is restored into a new cluster: the latest one of a copy of the series.
-pub struct SavedPoint {
-    repository: Repository,
-    root: std::path::PathBuf,
-}
-
-impl SavedPoint {
-    pub async fn open(&self, env: &Platform) -> matrixkv_backup::Result<Backup> {
-        let context = Context::new(env, &[], self.repository.clone(), |_| {});
-        let scratch = Arc::new(SimStorage::default());
-        Ok(open_point(&context, &self.root, RestoreTime::Latest, None, scratch).await?.1)
     }
 }
 
