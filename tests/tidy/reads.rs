@@ -9,7 +9,7 @@ const RAW_ACCESS: [&str; 5] =
     ["Table::Data", "RowHeader::scan(", "RowHeader::scan_in(", "RowHeader::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
-const UNGUARDED: [&str; 27] = [
+const UNGUARDED: [&str; 28] = [
     "shard/guard.rs",
     // They apply commands.
     "shard/corruption.rs",

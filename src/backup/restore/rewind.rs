@@ -97,7 +97,7 @@ impl<'a> ExtraKeys<'a> {
 /// Fails unless the user may read all of `range`. A scan hides the other keys, so a rewind would leave them behind.
 pub(super) async fn require_readable(tool: &ToolClient, range: &KeyRange) -> Result<()> {
     // Permissions are given for prefixes, so whoever may read a key may read all keys that begin with it.
-    let covers = |prefix: &&[u8]| KeyRange::of_prefix(prefix).intersection(range).as_ref() == Some(range);
+    let covers = |prefix: &&[u8]| KeyRange::of_prefix(prefix).covers(range);
     let mut prefixes = (1..=range.start.len()).rev().map(|length| &range.start[..length]);
     let key = prefixes.find(covers).unwrap_or(b"\0");
     let response = tool.send_read_with_retries(Request { key: Some(key), ..Request::get(&key_path(key)) }).await?;

@@ -15,7 +15,7 @@ use matrixkv::etcd_layer::{
 pub use matrixkv_etcd_sim::is_unknown;
 use matrixkv_etcd_sim::model::Keys;
 
-use super::prefixes::PrefixRestore;
+use super::prefix_restore::PrefixRestore;
 
 /// A handle to the history of all clients. Clones share the same history.
 #[derive(Clone, Default)]

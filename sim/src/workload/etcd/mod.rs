@@ -9,6 +9,7 @@ mod crowd;
 mod faults;
 mod history;
 mod holder;
+mod prefix_restore;
 mod prefixes;
 mod racer;
 mod requests;
