@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::{Timestamp, civil, fmt::rfc2822};
 use matrixkv_backup::series::RestoreTime;
-use matrixkv_base::config::parse_duration;
+use matrixkv_base::config::parse_user_duration;
 
 /// The layouts in which `date` and `git log` print a time, after their zone has become an offset.
 const DATE_LAYOUTS: [&str; 4] =
@@ -21,7 +21,8 @@ fn parse_at(text: &str, now: Duration) -> Result<RestoreTime, &'static str> {
         return Ok(RestoreTime::Latest);
     }
     if let Some(ago) = text.strip_prefix('-').or_else(|| text.strip_suffix("ago")) {
-        let ago = parse_duration(ago).ok_or("expected a time ago with its unit, such as -90s, -5m or -1h30m")?;
+        let ago =
+            parse_user_duration(ago).map_err(|_| "expected a time ago with its unit, such as -90s, -5m or -1h30m")?;
         return Ok(RestoreTime::At(Duration::from_secs(now.saturating_sub(ago).as_secs())));
     }
     if let Some(time) = parse_timestamp(text) {
