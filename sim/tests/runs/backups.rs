@@ -68,7 +68,7 @@ fn each_point_of_a_continuous_backup_shows_its_cut() {
 fn a_continuous_backup_goes_on_or_exits() {
     use LastingProblem::*;
     for problem in [SlowListings, CutOffLeader, ExpiredCredentials, StorageDown, StorageHangs, StorageFull] {
-        let backups = Backups { backs_up: true, lasting_backup_problem: Some(problem), ..Backups::default() };
+        let backups = Backups { backs_up: true, lasting_backup_problem: problem, ..Backups::default() };
         let report = must_hold(small(4).with(backups), Plan::empty(secs(4)));
         at_least(&report, "lasting problems of a continuous backup", 1);
     }

@@ -345,7 +345,8 @@ fn backups(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.shard_capacity = knobs.shard_capacity.max(SHARD_BYTES_MIN);
     let follows = rng.chance(0.5);
     let increments = if follows { 0 } else { pick(rng, &[0, 1, 2, 2]) };
-    let lasting_backup_problem = (follows && rng.chance(0.3)).then(|| LastingProblem::draw(rng));
+    let lasting_backup_problem =
+        if follows && rng.chance(0.3) { LastingProblem::draw(rng) } else { LastingProblem::Nothing };
     let fails_backup_calls = rng.chance(0.5);
     knobs.set(Backups { backs_up: true, increments, follows, lasting_backup_problem, fails_backup_calls });
 }

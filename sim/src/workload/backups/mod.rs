@@ -35,8 +35,7 @@ pub struct Backups {
     /// Whether that backup is a continuous one, without increments. One of its points is restored.
     pub follows: bool,
     /// A problem that another continuous backup meets, once the cluster is healthy again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lasting_backup_problem: Option<LastingProblem>,
+    pub lasting_backup_problem: LastingProblem,
     /// Whether the calls of each backup fail at their sites, also after the healing, so that it tries a shard again.
     pub fails_backup_calls: bool,
 }
@@ -59,7 +58,8 @@ impl Workload for Backups {
             false => world.watcher().spawn(copy::back_up_under_faults(own, plan.heal_at, self.increments, clocks)),
         };
         let Some(backup) = copied.await.expect("clients do not die") else { return };
-        if let Some(problem) = self.lasting_backup_problem {
+        let problem = self.lasting_backup_problem;
+        if problem != LastingProblem::Nothing {
             phases.wait_for(Phase::Healed).await;
             let check =
                 series::check_lasting_problem(world.clone(), problem, seeded_rng(world.knobs().seed, "problem"));

@@ -20,9 +20,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const DAY: i64 = 86_400;
 
 /// A problem that lasts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LastingProblem {
+    #[default]
+    Nothing,
     /// The first node hangs, and listings are slow. The command must keep its pace, and its budget of requests.
     SlowListings,
     /// The leader reaches the storage but no node, so its standby must take over.
@@ -59,6 +61,7 @@ pub async fn check_lasting_problem(world: World, problem: LastingProblem, mut rn
         has_state_dir: false,
     };
     match problem {
+        LastingProblem::Nothing => return Ok(()),
         LastingProblem::SlowListings => require_steady_points(site, args).await?,
         LastingProblem::CutOffLeader => {
             let mut leader = site.start_follower(&FollowArgs { nodes: vec![HUNG_NODE.into()], ..args.clone() });
