@@ -67,7 +67,9 @@ start_server
 await_point
 [ "$("$binary" ctl -o json backups $series | jq '.backups | length')" = 1 ] || fail "a kill has caused a second full backup"
 
-settled=$EPOCHSECONDS
+# A server that has just started holds up the first point. The moment must lie after the point that follows that gap.
+await_point
+settled=$((EPOCHSECONDS + 1))
 within 90 "the backup has run for ten seconds more" has_point_after $((settled + 10))
 moment=$((EPOCHSECONDS - 10))
 ctl "$all" delete --prefix jobs/
