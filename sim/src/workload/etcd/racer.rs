@@ -57,15 +57,19 @@ pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
     None
 }
 
-/// Keeps deleting the key at `path` until the range is reserved, or a deletion that starts after `until` succeeds. A
-/// write with an unknown outcome may take effect after an earlier deletion, and would lock the etcd clients out for good.
+/// Keeps deleting the key at `path` until the range is reserved. A write with an unknown outcome may take effect after
+/// any deletion, and would lock the etcd clients out for good. After `until` no other client tries to reserve the range,
+/// so this one does.
 pub async fn delete_until_reserved(mut caller: Caller, path: Option<String>, until: Duration) {
-    let (Some(path), world) = (path, &caller.world) else { return };
+    let (Some(path), world) = (path, &caller.world.clone()) else { return };
     let deletion = Call::new("DELETE", path, "");
     while world.now() < until + World::SETTLES_WITHIN {
         let is_late = world.now() >= until;
         let response = deletion.to_any(world, caller.rng.nonzero_id()).await;
-        if response.status() == Some(403) || is_late && !response.is_undecided() {
+        if response.status() == Some(403) {
+            return;
+        }
+        if is_late && caller.call::<LeaseLeasesResponse>("Lease/LeaseLeases", &Empty {}).await.is_ok() {
             return;
         }
         world.sleep_until(world.now() + BACK_OFF.1).await;
