@@ -38,7 +38,7 @@ struct Level<'a> {
 
 /// A cursor over the merged keys of a backup and its bases.
 pub(crate) struct Rows<'a> {
-    /// One level for each backup of the chain, starting with the full backup.
+    /// The chain has a level for each of its backups, starting with the full backup.
     levels: Vec<Level<'a>>,
     /// The stamp of the last backup. The TTLs of all levels are aged to the time of that backup.
     stamp: Option<u64>,

@@ -108,7 +108,7 @@ impl SavedKeyspace<'_> {
     }
 }
 
-/// One walk over the selected keys.
+/// The purpose of a pass over the selected keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
     Preview,

@@ -18,7 +18,7 @@ pub enum BackupState {
     Manual,
 }
 
-/// One directory of a series.
+/// The listing's entry for a directory of a series.
 pub struct ListedBackup {
     /// The name of the directory.
     pub name: String,

@@ -28,7 +28,7 @@ const DOWNLOADS: usize = 16;
 
 /// Opens the backup in the last of `dirs`, as [`Backup::open_chain`] does.
 pub fn open_backup(context: &Context, dirs: &[PathBuf]) -> Result<Backup> {
-    // One mark for each series is enough: a chain is opened from its end, and pruning spares the bases of a marked
+    // A series needs only a single mark: a chain is opened from its end, and pruning spares the bases of a marked
     // backup.
     let mut marks = BTreeMap::new();
     let opened = Backup::open_chain(&context.repository, dirs, &mut |dir| {

@@ -92,7 +92,7 @@ impl Volume {
     }
 }
 
-/// One process's access to a [`Volume`].
+/// The handle through which a process uses a [`Volume`].
 #[derive(Clone)]
 pub struct SimStorage {
     volume: Arc<Mutex<Volume>>,

@@ -9,7 +9,7 @@ use matrixkv_backup::{Mode, Preview};
 /// Values with their leases.
 pub type Contents = BTreeMap<Bytes, (Bytes, i64)>;
 
-/// One restore of a prefix.
+/// The contents of a prefix in the backup, before its restore, and after it.
 pub struct PrefixRestore {
     pub prefix: String,
     pub mode: Mode,

@@ -90,7 +90,7 @@ struct Operator {
     clocks: Clocks,
     rng: Rng,
     args: FollowArgs,
-    /// One place for each service. It is empty between the end of a command and its restart.
+    /// The running command of each service, or `None` between its exit and its restart.
     services: Vec<Option<Follower>>,
     /// The time at which the faults of the storage end.
     storage_heals_at: Duration,

@@ -1,4 +1,4 @@
-//! One lasting problem for a continuous backup with the product's own timing, on a cluster that is healthy again. The
+//! Gives a continuous backup a lasting problem, with the product's own timing, on a cluster that is healthy again. The
 //! backup must go on if it can, and must exit if it cannot, each within the time that the manual states.
 
 use std::time::Duration;
